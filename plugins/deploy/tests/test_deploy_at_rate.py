@@ -31,7 +31,7 @@ from medvid_deploy.serve import view
 from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
 from medvid_deploy.serve.service import InferenceService
-from medvid_standard.tools.checklist.facts import describe_preprocessing
+from medvid_standard.tools.checklist.facts.dataset import describe_preprocessing
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
 KIND = OutputSpec(name="kind", task="classification", classes=("a", "b"))

@@ -30,7 +30,7 @@ from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, OutputSpec
 from medvid_standard.annotated import AnnotatedFolder
 from medvid_standard.tools.check import findings
-from medvid_standard.tools.pack import pack
+from medvid_standard.tools.pack import source
 
 FRAMES = 4
 
@@ -436,7 +436,7 @@ def test_loose_pictures_are_checked_and_packed_as_their_note_advises(tmp_path, s
     root = str(write(tmp_path / "pictures", "#.png"))
     words = [f"dataset.stills={stills}"]
     assert len(findings.check_data(root, words, True, Progress(False)).inspections) == count
-    assert len(pack._open_dataset(root, words)[1].unlabelled) == count
+    assert len(source.open_dataset(root, words)[1].unlabelled) == count
 
 
 def test_a_folder_of_annotations_counts_its_stray_files(tmp_path):

@@ -1,3 +1,3 @@
 """Names that are loaded when first used. docs/write-a-plugin.md says which of them a plugin may import."""
 
-from .stream.stream import Streamer as Streamer
+from .stream.streamer import Streamer as Streamer

@@ -37,6 +37,7 @@ from medvid_standard.datasets.stills import FRAMES_NOTE, STILLS_NOTE
 from medvid_standard.shards import dataset, index_rows, layout, reader, store, writer
 from medvid_standard.shards.times import frame_times
 from medvid_standard.tools.pack import pack as packing
+from medvid_standard.tools.pack.finishing import SKIPPED_CASE_REASON
 from medvid_standard.tools.pack.pack import pack
 
 ECHO = {"cases": 5, "frames": 6, "size": [48, 48]}
@@ -264,7 +265,7 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
         medvid(*command)
     assert "excluded c1: " in capsys.readouterr().err
     original = open_dataset(table, **TABLE)
-    assert open_dataset(out).skipped == {"(unnamed 1)": packing.SKIPPED_CASE_REASON}
+    assert open_dataset(out).skipped == {"(unnamed 1)": SKIPPED_CASE_REASON}
     assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
     assert b"SECRET" not in everything(out)
     with tarfile.open(out / layout.format_shard_name(0)) as tar:

@@ -21,8 +21,9 @@ from medvid_core import OutputSpec, create_model
 from medvid_core.data.cases import Case, Source
 from medvid_core.io.tables import read_rows
 from medvid_core.models.training_videos import OodStatistics
-from medvid_standard.tools.explain import explain
-from medvid_standard.tools.stream.stream import _describe_row, stream
+from medvid_standard.tools.explain import explain, video_maps, writing
+from medvid_standard.tools.stream.console import _describe_row
+from medvid_standard.tools.stream.stream import stream
 from medvid_standard.tools.stream.streamer import Streamer
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
@@ -81,18 +82,18 @@ def test_an_explanation_holds_the_analysed_frames_in_bounded_memory(tmp_path, mo
     (tmp_path / "clip").mkdir()
     for number, image in enumerate(IMAGES):
         Image.fromarray(image).save(tmp_path / "clip" / f"{number:03}.png")
-    monkeypatch.setattr(explain, "_MAX_MAP_VALUES", 6 * 16 * 16)
+    monkeypatch.setattr(video_maps, "_MAX_MAP_VALUES", 6 * 16 * 16)
     model = build(replace(PHASE, task="classification"), decoder=False)
     (folder,) = explain.explain(model, tmp_path / "clip", tmp_path / "out")
-    record = json.loads((folder / explain.RECORD_FILE).read_text("utf-8"))
+    record = json.loads((folder / writing.RECORD_FILE).read_text("utf-8"))
     assert record["frame_index"] == [0, 5, 10, 15, 20, 25]
     assert np.diag(record["affine"]) == pytest.approx([16 / 40, 16 / 32, 1])
-    assert load_file(folder / explain.MAPS_FILE)["video"].shape == (6, 16, 16)
+    assert load_file(folder / writing.MAPS_FILE)["video"].shape == (6, 16, 16)
 
 
 def test_reduced_attributions_keep_their_sum():
     maps = torch.rand(2, 17, 23)
-    torch.testing.assert_close(explain._downscale_maps(maps, (5, 7), keeps_sum=True).sum((1, 2)), maps.sum((1, 2)))
+    torch.testing.assert_close(video_maps._downscale_maps(maps, (5, 7), keeps_sum=True).sum((1, 2)), maps.sum((1, 2)))
 
 
 def make_case(frames):

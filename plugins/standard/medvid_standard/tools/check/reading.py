@@ -74,36 +74,71 @@ class _MaskCopyDetector:
 def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseInspection:
     """Read the frames of a case and their masks; if ``quick``, at most three of each."""
     content = _sample_content(case, outputs) if quick else CaseContent.from_case(case, outputs)
-    # It is filled in step by step, so that it keeps what is known if a frame cannot be read.
-    inspection = CaseInspection(case, size=(0, 0), content=content)
-    black_frames: list[int] = []
-    copy_detector = _MaskCopyDetector()
+    scanner = _FrameScanner(case)
     try:
         if quick:
-            chunks: Sequence[Sequence[int]] = [_choose_cheap_frames(case)]
+            scanner.scan_sample()
         else:
-            inspection = replace(inspection, size=image_size(case.streams["video"]))
-            chunks = _divide_frames(case.frames, inspection.size)
-        for frames in chunks:
-            images = read_images(case.streams["video"], frames)
-            inspection = replace(inspection, size=(images.shape[1], images.shape[2]))
-            black_frames += _find_black_frames(frames, images)
-            if frames[0] == 0:  # only the first chunk is tested
-                inspection = replace(inspection, has_mask_like_frames=_look_like_masks(images))
-            if quick:
-                inspection = replace(inspection, preview_frame=min(case.annotated or [frames[len(frames) // 2]]))
-            elif "mask" in case.streams:
-                copy_detector.add(images, masks=read_case_masks(case, frames, inspection.size)[0])
+            scanner.scan_all()
         marks = find_marks(case)
     except DataError as error:
-        return replace(inspection, problem=str(error))
+        return replace(scanner.summarise(content), problem=str(error))
+    masks_show_object = any(content.presence)
     return replace(
-        inspection,
+        scanner.summarise(content),
         problem=content.problem,
         marks=marks,
-        black_frames=tuple(black_frames),
-        has_identical_masks=copy_detector.has_copies and any(content.presence),
+        black_frames=tuple(scanner.black_frames),
+        has_identical_masks=scanner.copy_detector.has_copies and masks_show_object,
     )
+
+
+class _FrameScanner:
+    """Decodes the frames of one case. It keeps what it has found so far if a frame cannot be read."""
+
+    def __init__(self, case: Case) -> None:
+        self._case = case
+        self._size = (0, 0)
+        self._has_mask_like_frames = False
+        self._preview_frame: int | None = None
+        self.black_frames: list[int] = []
+        self.copy_detector = _MaskCopyDetector()
+
+    def scan_sample(self) -> None:
+        """Read up to three frames. The preview is the first annotated frame, or else the middle one of these."""
+        frames = _choose_cheap_frames(self._case)
+        self._scan_chunk(frames)
+        annotated_frames = self._case.annotated
+        self._preview_frame = min(annotated_frames) if annotated_frames else frames[len(frames) // 2]
+
+    def scan_all(self) -> None:
+        """Read all frames and masks, chunk by chunk."""
+        self._size = image_size(self._case.streams["video"])
+        for frames in _divide_frames(self._case.frames, self._size):
+            images = self._scan_chunk(frames)
+            if "mask" in self._case.streams:
+                masks, _is_labelled = read_case_masks(self._case, frames, self._size)
+                self.copy_detector.add(images, masks)
+
+    def summarise(self, content: CaseContent) -> CaseInspection:
+        """Return the findings that are reported even for a case that could be read only in part."""
+        return CaseInspection(
+            self._case,
+            size=self._size,
+            content=content,
+            has_mask_like_frames=self._has_mask_like_frames,
+            preview_frame=self._preview_frame,
+        )
+
+    def _scan_chunk(self, frames: Sequence[int]) -> Array:
+        """Decode and examine some frames, and return them, [T,H,W,3]."""
+        images = read_images(self._case.streams["video"], frames)
+        self._size = (images.shape[1], images.shape[2])
+        self.black_frames += _find_black_frames(frames, images)
+        is_first_chunk = frames[0] == 0
+        if is_first_chunk:
+            self._has_mask_like_frames = _look_like_masks(images)
+        return images
 
 
 def _find_black_frames(frames: Sequence[int], images: Array) -> list[int]:
@@ -112,7 +147,8 @@ def _find_black_frames(frames: Sequence[int], images: Array) -> list[int]:
 
 def _look_like_masks(images: Array) -> bool:
     """Whether images look like masks, judged by up to three of them. Empty ones are ignored."""
-    sampled_images = [image for image in images[:: 1 + len(images) // 3] if image.any()]
+    step = 1 + len(images) // 3
+    sampled_images = [image for image in images[::step] if image.any()]
     return bool(sampled_images) and all(looks_like_mask(image) for image in sampled_images)
 
 
@@ -122,10 +158,15 @@ def _pick_first_middle_last(frames: Sequence[int]) -> list[int]:
 
 def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> CaseContent:
     """Return what a case holds, as far as its first, middle and last mask show."""
-    if "mask" not in case.streams or case.streams["mask"].url:  # shards store the full content, so no mask is read
+    if "mask" not in case.streams:
         return CaseContent.from_case(case, outputs)
-    sampled = _pick_first_middle_last(range(case.frames) if case.labelled is None else case.labelled)
-    content = CaseContent.from_case(replace(case, labelled=tuple(sampled), model_labelled=()), outputs)
+    is_in_shard = bool(case.streams["mask"].url)
+    if is_in_shard:  # shards store the full content, so no mask is read
+        return CaseContent.from_case(case, outputs)
+    labelled_frames = range(case.frames) if case.labelled is None else case.labelled
+    sampled_case = replace(case, labelled=tuple(_pick_first_middle_last(labelled_frames)), model_labelled=())
+    content = CaseContent.from_case(sampled_case, outputs)
+    # Report the number of all masks, not that of the sampled ones.
     return replace(content, annotated=case.mask_count if content.annotated else 0)
 
 
@@ -142,5 +183,7 @@ def _choose_cheap_frames(case: Case) -> list[int]:
 
 def _divide_frames(num_frames: int, size: tuple[int, int]) -> list[range]:
     """Divide the frame indices into chunks that fit into memory."""
-    chunk_size = max(1, MAX_DECODED_BYTES // (3 * size[0] * size[1]))
+    height, width = size
+    rgb_frame_bytes = 3 * height * width
+    chunk_size = max(1, MAX_DECODED_BYTES // rgb_frame_bytes)
     return [range(first, min(first + chunk_size, num_frames)) for first in range(0, num_frames, chunk_size)]

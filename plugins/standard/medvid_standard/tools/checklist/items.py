@@ -1,8 +1,8 @@
 """The items of CLAIM 2024 and TRIPOD+AI, in our own words: their texts are not ours to copy.
 
-The columns are: the key in ``study.yaml``, the topic, the item's number in CLAIM and in TRIPOD+AI, and the functions of
-`facts` that fill it in (``sources`` stands for `facts.describe_sources`). The rows were not compared with the published
-checklists: see docs/how-to/evaluate.md.
+The columns are: the key in ``study.yaml``, the topic, the item's number in CLAIM and in TRIPOD+AI, and the keys of
+`facts.DESCRIBERS` that fill it in. The rows were not compared with the published checklists: see
+docs/how-to/evaluate.md.
 """
 
 from dataclasses import dataclass

@@ -30,28 +30,38 @@ class Evaluation:
 
     Attributes:
         name: its number and kind. It contains no path, since a path may name a person.
-        tables: its record and per-case results.
+        as_run: the run, with the record and the per-case results of this evaluation in place of its own.
         is_external: whether it used other data than the run.
     """
 
     name: str
-    tables: FinishedRun
+    as_run: FinishedRun
     is_external: bool = False
 
     @property
     def record(self) -> Mapping[str, Any]:
         """The record of the run or evaluation."""
-        return self.tables.record
+        return self.as_run.record
+
+    @property
+    def dataset_record(self) -> Mapping[str, Any]:
+        """The part of the record that describes the data set."""
+        return self.as_run.data
+
+    @property
+    def scored_cases(self) -> Mapping[str, Mapping[str, str]]:
+        """The row of ``cases.csv`` of each case that has a score, by case id."""
+        return self.as_run.rows
 
     @functools.cached_property
-    def values(self) -> dict[str, MetricValue]:
+    def metrics(self) -> dict[str, MetricValue]:
         """Every metric of every output, with its 95 % interval over patients, as ``compare`` computes it."""
         Progress().say(f"resampling the patients of {self.name}")
-        outputs = self.tables.info.outputs
+        outputs = self.as_run.info.outputs
         metrics = build_metrics(list(self.record["metrics"]), outputs)
         higher_is_better = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
         estimates = ModelScores(
-            collect_case_results([self.tables], metrics), metrics, higher_is_better, RESAMPLES
+            collect_case_results([self.as_run], metrics), metrics, higher_is_better, RESAMPLES
         ).estimate_values()
         # Keep the overall metrics and, with several outputs, those named ``metric/output``; drop all finer ones.
         output_names = {"", *(output.name for output in outputs if len(outputs) > 1)}
@@ -75,7 +85,7 @@ class RunEvidence:
         return {split: {cases[name].patient for name in ids if name in cases} for split, ids in self.run.splits.items()}
 
 
-def read_records(directory: Path, extra_folders: Sequence[Path]) -> RunEvidence:
+def read_evidence(directory: Path, extra_folders: Sequence[Path]) -> RunEvidence:
     """Read a run, the evaluations in its folder, and those in ``extra_folders``; log the name given to each.
 
     Raises:

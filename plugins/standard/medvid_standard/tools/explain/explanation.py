@@ -1,30 +1,23 @@
-"""The result of explaining one video, and its presentation: as a line of text, as captions, and as files.
+"""The result of explaining one video, and its presentation: as a line of text, as captions, and as warnings.
 
-`medvid_standard.tools.explain.explain` computes an `Explanation`. The *target* is the class or number that is
+`medvid_standard.tools.explain.video_maps` computes an `Explanation`. The *target* is the class or number that is
 explained. A prediction is *withheld* if medvid knows it to be unreliable and does not report it.
 
 *Completeness* is a property of integrated gradients: the maps of a window sum to its score minus that of the baseline.
 The deviation from it shows how reliable the maps are.
 """
 
-import math
-import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
+from dataclasses import dataclass, field, replace
 
-import numpy as np
-from safetensors.torch import save_file
 from torch import Tensor
 
 from medvid.prediction.adaptation import Adaptation
+from medvid.prediction.cautions import describe_adaptation
 from medvid_core.data.cases import Case
-from medvid_standard.tools.explain.attribution import (
-    MIN_MAP_SIDE,
-    AttributionMethod,
-    AttributionTarget,
-)
+from medvid_core.errors import shell_quote
+from medvid_standard.tools.explain.attribution import COMPLETENESS_TOLERANCE, MIN_MAP_SIDE, AttributionMethod
+from medvid_standard.tools.explain.targets import AttributionTarget
 
 
 @dataclass(frozen=True)
@@ -101,7 +94,7 @@ def make_captions(explanation: Explanation, attributor: AttributionMethod, strea
     stream_suffix = f" ({stream})" if len(explanation.maps) > 1 else ""
     maps = explanation.maps[stream]
     target = explanation.target
-    unit = _get_unit(target)
+    unit = get_score_unit(target)
     if target.output.task == "regression":
         positive_effect = "lowers it" if target.negated else "raises it"
         negative_effect = "raises it" if target.negated else "lowers it"
@@ -116,57 +109,38 @@ def make_captions(explanation: Explanation, attributor: AttributionMethod, strea
     return [describe_prediction(explanation), f"{attributor.title}{stream_suffix}: {colours}", *notes], curve_label
 
 
-def _get_unit(target: AttributionTarget) -> str:
+def get_score_unit(target: AttributionTarget) -> str:
+    """Return the unit of the explained score: log odds, or the name of a regressed output."""
     return target.output.name if target.output.task == "regression" else "log odds"
 
 
-def make_record(
-    case: Case,
-    explanation: Explanation,
-    attributor: AttributionMethod,
-    method: str,
-    streams: Mapping[str, Any],
-    extra_record: Mapping[str, Any],
-    notes: list[str],
-) -> dict[str, Any]:
-    """Return the contents of ``explanation.json``. ``streams`` describes the files and maps of each stream."""
-    target = explanation.target
-    times = case.times_of(np.arange(case.frames))
-    kind = "number" if target.output.task == "regression" else "probability"
-    value = {kind: None, "withheld": explanation.withheld} if explanation.withheld else {kind: explanation.prediction}
-    record = {
-        "case_id": case.case_id,
-        "frames": case.frames,
-        "frame_index": list(case.source_frames) or list(range(case.frames)),
-        "time_s": [None if math.isnan(time) else round(time, 6) for time in times.tolist()],
-        **extra_record,
-        "output": target.output.name,
-        "task": target.output.task,
-        "class": target.label,
-        "is_predicted": explanation.is_predicted_target,
-        **value,
-        "explains": _get_unit(target),
-        "method": method,
-        "settings": attributor.settings(),
-        "windows": explanation.num_windows,
-        "streams": streams,
-        "affine": explanation.affine.tolist(),
-        "notes": notes,
-    }
-    if explanation.completeness_error is not None:
-        record["completeness"] = {
-            "sum": explanation.attribution_sum,
-            "expected": explanation.expected_sum,
-            "largest_gap": explanation.completeness_error,
-        }
-    return record
+def list_notes(case: Case, explanation: Explanation) -> list[str]:
+    """Return how the video was normalised, if it was, and the warnings about its maps."""
+    notes = [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)]
+    return [note for note in notes if note]
 
 
-def write_maps(path: Path, explanation: Explanation) -> None:
-    """Write the maps as float16 [T,h,w], divided by their maximum: the raw values are too small for float16.
-
-    The file's metadata hold each maximum as ``STREAM/unit``.
-    """
-    maps = {name: (value / (value.abs().max() or 1.0)).half().contiguous() for name, value in explanation.maps.items()}
-    units = {f"{name}/unit": str(float(value.abs().max())) for name, value in explanation.maps.items()}
-    save_file(maps, os.fspath(path), metadata={**units, "class": explanation.target.label})
+def list_map_warnings(explanation: Explanation) -> list[str]:
+    """Return warnings to read before trusting the maps."""
+    lines = []
+    error = explanation.completeness_error
+    is_incomplete = error is not None and error > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum
+    are_maps_empty = not any(bool(maps.any()) for maps in explanation.maps.values())
+    if explanation.coarse_sizes:
+        lines.append(
+            f"Maps of {' and '.join(explanation.coarse_sizes)} cells (height x width) are too coarse to say where. "
+            "Train with a larger clip.size, or use --method integrated-gradients."
+        )
+    if are_maps_empty:
+        opposite = replace(explanation.target, negated=not explanation.target.negated)
+        opposite_option = shell_quote(f"--class={opposite.label}")  # a class such as -ve must not become an option
+        lines.append(
+            f"Nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}."
+        )
+    elif is_incomplete:
+        lines.append(
+            f"The maps of a window add up to {explanation.completeness_error:.3g} more or less than they should (the "
+            f"mean is {explanation.expected_sum:.3g}): gradients vary too much between baseline and clip to be "
+            "reliable."
+        )
+    return lines

@@ -1,4 +1,11 @@
-"""Preprocess and cache the videos of a data set before training (``medvid-run preprocess``)."""
+"""Preprocess and cache the videos of a data set before training (``medvid-run preprocess``).
+
+A model's preprocessing is a sequence of steps. The leading ones may only *measure* a video; the others compute
+*streams*, the inputs of the network, such as optical flow. Without a preset, training chooses the network from the data
+(its *plan*), so only the measuring steps can be run beforehand.
+
+An `Index` lists the ``cases`` of a data set, the ``outputs`` that they are labelled for, and the ``skipped`` cases.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,23 +19,25 @@ from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import describe_failures
 from medvid.planning.options import choose_from_videos, list_downloads
-from medvid.reports.assessment import write_assessment
-from medvid.reports.gallery import write_gallery
 from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
-from medvid.system.file_names import make_safe_names
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid_core.data.cases import Index
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.io.json import read_json, write_json
-from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.plugins import registry
 from medvid_core.specs import PreprocessorSpec, resolve
 from medvid_standard.datasets.layouts.unlabelled import has_no_layout
 from medvid_standard.prepare import Staged
+from medvid_standard.tools.preprocess.measurements import write_measurements
+
+_PLACEHOLDER_DATASET = "echo-phantom"
+"""Resolving the settings needs a data set, so this one stands in for videos without annotation.
+
+The synthetic data set of the model itself would not do: its defaults do not suit other videos.
+"""
 
 
 @dataclass(frozen=True)
@@ -57,17 +66,17 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     unlabelled = _detect_unlabelled_videos(data, settings)
     if unlabelled:
         settings = [override for override in settings if override not in unlabelled.overrides]
-        # The defaults of the model's own phantom do not suit other videos, so another data set is the placeholder.
-        data = "echo-phantom"
+        data = _PLACEHOLDER_DATASET
     request = TrainingRequest(model=model, data=data, settings=settings)
     resolved = resolve_config(registry(), model, data, settings)
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
 
-    # Without a preset, training would plan the network from the data. Plan only what the videos alone decide.
-    index = None
+    # Plan only what the videos alone decide.
+    index = None  # the videos are listed once: here if a plan needs them, else after the settings have been checked
     plan = None
-    if resolved.config.prepares_videos and resolved.model.candidates and request.wants_plan():
+    needs_plan = resolved.config.prepares_videos and resolved.model.candidates and request.wants_plan()
+    if needs_plan:
         index = _list_videos(resolved, unlabelled, progress)
         plan = _plan_from_videos(resolved, request, index, progress)
     if plan is not None:
@@ -78,15 +87,16 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     index = index or _list_videos(resolved, unlabelled, progress)
     check_processes_have_same_data(accelerator, index.cases)
     fingerprints = {case.case_id: video_fingerprint(case) for case in (*index.cases, *index.unlabelled)}
-    if index.outputs:
+    has_labels = bool(index.outputs)
+    if has_labels:
         index, prepared = prepare_index(index, resolved, preparation, accelerator, progress)
-    else:  # videos without labels
+    else:
         prepared = preparation.prepare(index.cases, resolved.config.cache, accelerator, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **prepared.skipped}, paths=index.paths)
 
     _print_outcome(prepared, index.skipped, progress)
     if accelerator.is_main_process:
-        _write_measurements(prepared, index.skipped, fingerprints, out, progress)
+        write_measurements(prepared, index.skipped, fingerprints, out, progress)
         if index.paths and out.is_dir():
             progress.say(write_paths(out, index.paths))
 
@@ -130,7 +140,7 @@ def _build_preparation(resolved: ResolvedConfig, only_measures: bool) -> Prepara
             f"Model {resolved.model.name!r} takes videos as they are (preprocess=none): there is nothing to "
             f"prepare. Preprocessors that can be chosen: {', '.join(preprocessor_names) or 'none is installed'}."
         )
-    if not isinstance(preparation, Staged):
+    if not isinstance(preparation, Staged):  # it has no separate steps
         return preparation
     # A step that writes no stream only measures the video.
     measuring_steps = tuple(takewhile(lambda step: not step.provides, preparation.stages))
@@ -164,41 +174,11 @@ def _list_videos(resolved: ResolvedConfig, unlabelled: _UnlabelledVideos | None,
     try:
         return index_data(resolved)
     except DataError as error:
-        if not (resolved.dataset.unlabelled and resolved.config.data_root):
+        can_list_without_labels = resolved.dataset.unlabelled and resolved.config.data_root
+        if not can_list_without_labels:
             raise
-        index: Index = resolve(resolved.dataset.unlabelled)(
-            Path(resolved.config.data_root), resolved.config.dataset.config
-        )
+        root = Path(resolved.config.data_root)
+        list_without_labels = resolve(resolved.dataset.unlabelled)  # imports the function "module:function"
+        index: Index = list_without_labels(root, resolved.config.dataset.config)
         progress.note(f"The videos are read without labels, which only training needs. {error}")
-        return pseudonymise_index(replace(index, outputs=()), Path(resolved.config.data_root))
-
-
-def _write_measurements(
-    prepared: PreparedCases, skipped: Mapping[str, str], fingerprints: Mapping[str, str], out: Path, progress: Progress
-) -> None:
-    """Write ``measurements.csv``, its page, and a folder for each video. ``fingerprints`` is keyed by case id."""
-    assessments = {name: case.assessment for name, case in sorted(prepared.cases.items()) if case.assessment}
-    if not any(assessment.measurements for assessment in assessments.values()):
-        return
-    table = out / "measurements.csv"
-    earlier_fingerprints = read_json(table.with_suffix(".json")).get("recordings") if out.is_dir() else None
-    # An existing table may be overwritten only if all of its videos are among the present ones.
-    may_overwrite = earlier_fingerprints and set(earlier_fingerprints) <= set(fingerprints.values())
-    if out.is_file() or (table.exists() and not may_overwrite):
-        raise DataError(
-            f"{out} holds the measurements of other videos, or something else. Choose another --out. The prepared "
-            "videos are kept."
-        )
-    out.mkdir(parents=True, exist_ok=True)
-    write_json(table.with_suffix(".json"), {"recordings": [fingerprints.get(name, "") for name in assessments]})
-    by_folder = dict(zip(make_safe_names(list(assessments)), assessments.values(), strict=True))
-    with progress:
-        for name in progress.track(list(by_folder), "pages"):
-            write_assessment(by_folder[name], out / name)
-    rows = [{"folder": name, **assessment.row} for name, assessment in by_folder.items()]
-    skipped_rows = [{"case_id": name, "cautions": reason} for name, reason in skipped.items()]
-    write_rows(table, [*rows, *skipped_rows])
-    progress.say(f"list     {table}")
-    measured_rows = list(read_rows(table))[: len(rows)]
-    page = write_gallery(out, measured_rows, skipped, "measurement")
-    progress.say(f"page     {page}")
+        return pseudonymise_index(replace(index, outputs=()), root)

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from medvid.prediction.stages.base import LiveFrame
-from medvid_standard.tools.stream.streamer import Streamer as Streamer
 
 
 class FrameProducer(threading.Thread):

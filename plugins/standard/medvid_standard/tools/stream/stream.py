@@ -14,33 +14,26 @@ source → Streamer.admit → queue → Streamer.analyse → a row of stream.csv
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from torch import nn
 
-from medvid.formatting import counted
 from medvid.prediction.agreement import warn_of_measurements
-from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.stages.judging import STREAM_SUBJECT
-from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, shell_quote
-from medvid_core.io.json import write_json
-from medvid_core.models.info import ModelInfo
-from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
+from medvid_standard.tools.stream.console import StreamConsole
 from medvid_standard.tools.stream.frame_producer import FrameProducer
 from medvid_standard.tools.stream.latency import StreamResult
-from medvid_standard.tools.stream.live import iterate_live_frames, open_cine, play_cine
-from medvid_standard.tools.stream.masks import MASK_FOLDER, OVERLAY_FILE
+from medvid_standard.tools.stream.live import is_stored_source, iterate_live_frames, open_cine, play_cine
 from medvid_standard.tools.stream.outputs import (
-    LATENCY_FILE,
     TABLE_FILE,
     Row,
     open_output_files,
@@ -49,10 +42,7 @@ from medvid_standard.tools.stream.outputs import (
     tabulate_frame,
 )
 from medvid_standard.tools.stream.stored_sources import normalise_cine, probe_video
-from medvid_standard.tools.stream.streamer import Streamer as Streamer
-
-_MAX_CONSOLE_VALUES = 6
-"""The console's status line shows at most this many values of a frame."""
+from medvid_standard.tools.stream.streamer import Streamer
 
 
 def predict_stream(
@@ -80,26 +70,30 @@ def predict_stream(
     if queue_size < 1 or (max_frames is not None and max_frames < 1):
         raise ConfigError("--queue and --frames must be at least 1.")
     predictor = Predictor.load(model_or_run, progress=True, precision=precision)
-    if predictor.loaded and (runs := predictor.loaded.runs):
-        raise ConfigError(f"A stream is predicted by one model, not by several. Name one run: {shell_quote(runs[0])}.")
+    ensemble_runs = predictor.loaded.runs if predictor.loaded else ()
+    if ensemble_runs:
+        raise ConfigError(
+            f"A stream is predicted by one model, not by several. Name one run: {shell_quote(ensemble_runs[0])}."
+        )
     streamer = Streamer(predictor.model, predictor.device, adapt=adapt)
     _print_model_notes(predictor, streamer)
 
-    is_stored = device_format is None and (Path(path).is_file() or Path(path).is_dir())  # unlike a pipe or a device
+    is_stored = is_stored_source(path, device_format)
     if is_stored:
-        frames, video = _open_stored_source(predictor, streamer, path, idle_s)
+        frames, header = _open_stored_source(predictor, streamer, path, idle_s)
     else:
         frames = iterate_live_frames(path, device_format, idle_s)
-        video = None
+        header = None
     streamer.warm_up()
-    streamer.begin(lambda remark: predictor.say(remark.kind, [remark.text]), video)
+    streamer.begin(say=lambda remark: predictor.say(remark.kind, [remark.text]), video=header)
 
     folder = Path(out)
-    console = _Console(predictor.info, predictor.progress)
-    result = StreamResult()
+    console = StreamConsole(predictor.info, predictor.progress)
+    result = StreamResult()  # `stream` fills it, so that the statistics survive an error
     table = folder / TABLE_FILE
     # Partial results are removed only if the source is a file or folder: what a camera showed cannot be read again.
-    with remove_outputs_on_failure(folder) if is_stored else nullcontext():
+    cleanup = remove_outputs_on_failure(folder) if is_stored else nullcontext()
+    with cleanup:
         try:
             with predictor.progress:
                 stream(
@@ -125,17 +119,19 @@ def _open_stored_source(
     # A cine (DICOM, NIfTI, NRRD) is complete on disk, so it can be normalised as a whole before it is played.
     if cine := open_cine(Path(path), streamer.info.black_out):
         return play_cine(normalise_cine(streamer, cine, predictor)), cine
-    frames = iterate_live_frames(path, None, idle_s)
+    frames = iterate_live_frames(path, device_format=None, idle_s=idle_s)
     mask_output = find_mask_output(predictor.info.outputs)
     needs_pixel_spacing = mask_output is not None and bool(mask_output.lesions)  # to measure the lesions
-    return frames, probe_video(Path(path)) if needs_pixel_spacing else None
+    header = probe_video(Path(path)) if needs_pixel_spacing else None
+    return frames, header
 
 
 def _print_model_notes(predictor: Predictor, streamer: Streamer) -> None:
     """Print what the user should know about the model before the first frame is read."""
     predictor.announce(STREAM_SUBJECT)
     if mask_output := find_mask_output(predictor.info.outputs):
-        areas = [f"area/{name}" for name in mask_output.mask_classes[1:]]
+        foreground_classes = mask_output.mask_classes[1:]
+        areas = [f"area/{name}" for name in foreground_classes]
         predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     predictor.say("note", list(streamer.list_notes()))
 
@@ -185,16 +181,17 @@ def stream(
         try:
             for admitted in itertools.islice(producer, max_frames):
                 frame, row, timing = _predict_timed(streamer, admitted)
-                write = write or open_output_files(files, path, list(row), mask_output)
+                if write is None:
+                    write = open_output_files(files, path, columns=list(row), mask_output=mask_output)
                 write(frame, row)
                 result.work.add(timing.work_s)
                 result.latency.add(timing.latency_s)
                 result.predicted += 1
                 show(frame, row)
         except KeyboardInterrupt:
-            pass
+            pass  # Ctrl-C is a regular end of a stream
         finally:
-            producer.waiting.shutdown(immediate=True)
+            producer.waiting.shutdown(immediate=True)  # closing the queue stops the producer's thread
             result.seconds = time.perf_counter() - started_s
             result.dropped = producer.dropped
             result.skipped = streamer.pacer.skipped
@@ -222,54 +219,3 @@ def _predict_timed(streamer: Streamer, frame: LiveFrame) -> tuple[LiveFrame, Row
     if frame.cautions is not None:
         row["cautions"] = frame.cautions
     return frame, row, _FrameLatency(work_s, latency_s)
-
-
-class _Console:
-    """Prints the latest predictions, each lesion and alarm as it begins, and the statistics at the end."""
-
-    def __init__(self, info: ModelInfo, progress: Progress) -> None:
-        self._info = info
-        self._progress = progress
-        self._previous_row: Row = {}
-        self._num_lesions = 0
-
-    def show(self, frame: LiveFrame, row: Row) -> None:
-        """Print the lesions and alarms that change at this frame, and update the status line."""
-        time_text = f"at frame {frame.number}" + ("" if frame.time_s is None else f" ({frame.time_s:.2f} s)")
-        for lesion in frame.lesions:
-            if lesion.start_frame == frame.number:
-                self._num_lesions += 1
-                self._progress.say(f"found    {lesion.name} {time_text}, with confidence {lesion.confidence:.3f}")
-        for name in self._info.alarms:
-            is_on = row.get(f"alarm/{name}", 0)
-            if is_on != self._previous_row.get(f"alarm/{name}", 0):
-                self._progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {time_text}")
-        self._previous_row = row
-        self._progress.live(_describe_row(row, self._info.outputs))
-
-    def finish(self, result: StreamResult, folder: Path) -> None:
-        """Write ``latency.json``, and print the statistics and the names of the files."""
-        if not result.predicted:
-            return
-        write_json(folder / LATENCY_FILE, result.summarise())
-        for line in result.describe():
-            self._progress.say(line)
-        mask_output = find_mask_output(self._info.outputs)
-        beside = f", with {MASK_FOLDER} and {OVERLAY_FILE} beside it" if mask_output else ""
-        self._progress.say(f"wrote    {folder / TABLE_FILE}{beside}")
-        if mask_output and mask_output.lesions:
-            self._progress.say(f"listed   {counted(self._num_lesions, 'lesion')} in {folder / Lesion.TABLE}")
-
-
-def _describe_row(row: Mapping[str, Any], outputs: Iterable[OutputSpec]) -> str:
-    """Return the console's status line for a frame: its most probable class first, then the other values."""
-    numbers = {name: value for name, value in row.items() if isinstance(value, float) and name != "time_s"}
-    entries = []
-    for output in outputs:
-        if output.task == "frame_classification" and len(output.classes) > 1:
-            probability, likeliest_class = max((numbers.pop(f"{output.name}/{name}"), name) for name in output.classes)
-            entries.append(f"{output.name} {likeliest_class} ({probability:.2f})")
-    for name, value in numbers.items():
-        if not name.startswith("threshold/"):
-            entries.append(f"{name} withheld" if row.get(f"withheld/{name}") else f"{name} {value:.3f}")
-    return f"frame {row['frame']}: {', '.join(entries[:_MAX_CONSOLE_VALUES])}"

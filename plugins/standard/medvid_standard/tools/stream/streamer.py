@@ -20,9 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.drawing import overlay_prediction
-from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.pipeline import build_pipeline
 from medvid.prediction.predictor import Predictor
@@ -38,7 +36,8 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import find_mask_output, list_non_mask_outputs
+from medvid_core.tasks import find_mask_output
+from medvid_standard.tools.stream.requirements import require_streaming
 
 
 class Streamer:
@@ -52,6 +51,13 @@ class Streamer:
         trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
         adapt: ``clip.adapt``, test-time normalisation. `push` estimates it anew for each segment of the stream.
 
+    Attributes:
+        info: the model's metadata.
+        clip: the settings by which frames are resized and normalised.
+        pacer: the pipeline step that skips frames.
+        withheld: the reason for each prediction of the latest frame that is NaN because it is known to be wrong.
+        lesions: the lesions that were seen within the last second.
+
     Raises:
         ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
             that are computed from several frames. Or its scan backend cannot be used here.
@@ -64,7 +70,7 @@ class Streamer:
         self.predictor = Predictor.load(model, device=device, trained=trained)
         self.clip = self.info.clip_config(adapt=adapt)
         self._capabilities = self.predictor.capabilities
-        _require_streaming(self._capabilities)
+        require_streaming(self._capabilities)
         self.reset()
 
     def reset(self) -> None:
@@ -74,11 +80,13 @@ class Streamer:
     def begin(self, say: RemarkCallback, video: Case | None = None) -> None:
         """Start a new stream, whose warnings and notes are passed to ``say``. ``video`` provides the pixel spacing."""
         capabilities = replace(self._capabilities, info_override=self.info)
-        windows = Windows(ClipPlan(self.clip, self.info.clip), 1, self.predictor.device)
-        pacer, *later_steps = build_pipeline(capabilities, self.info.outputs, windows, video, live=say).stages
+        clip_plan = ClipPlan(self.clip, self.info.clip)
+        windows = Windows(clip_plan, batch_size=1, device=self.predictor.device)
+        pipeline = build_pipeline(capabilities, self.info.outputs, windows, video, live=say)
+        pacer, *later_steps = pipeline.stages
         assert isinstance(pacer, LiveSubsampler)
         self.pacer = pacer  # the command runs it in another thread, so that skipped frames never wait in its queue
-        self._later_stages = Pipeline[LiveFrame](later_steps)
+        self._later_steps = Pipeline[LiveFrame](later_steps)
         self._frame_numbers = itertools.count()
         self._predictions: dict[str, Tensor] = {}
         self.withheld = Withheld.for_model(capabilities.model)
@@ -87,24 +95,26 @@ class Streamer:
     @property
     def state(self) -> Any:
         """The network's recurrent state in the first pass."""
-        (runner,) = (stage for stage in self._later_stages.stages if isinstance(stage, LiveRunner))
+        (runner,) = (stage for stage in self._later_steps.stages if isinstance(stage, LiveRunner))
         return runner.passes.states.get(0)
 
     def list_notes(self) -> Iterator[str]:
         """Yield what a user should know about the frames that the model reads."""
-        if not self._capabilities.is_causal and self._capabilities.temporal_stage is not None:
-            yield "Each frame is segmented alone, since the temporal stage needs later ones (model.causal)."
-        elif not self._capabilities.is_causal:
-            yield "Each frame is segmented alone, as in training."
-        if rate := self.info.rate / self.clip.stride:
-            yield f"The model analyses the stream at {rate:.3g} fps, and skips the other frames."
+        if not self._capabilities.is_causal:
+            if self._capabilities.temporal_stage is not None:
+                yield "Each frame is segmented alone, since the temporal stage needs later ones (model.causal)."
+            else:
+                yield "Each frame is segmented alone, as in training."
+        analysed_fps = self.info.rate / self.clip.stride  # 0 if the model has no fixed frame rate
+        if analysed_fps:
+            yield f"The model analyses the stream at {analysed_fps:.3g} fps, and skips the other frames."
         elif self.pacer.stride > 1:
             yield f"The model was trained on every {self.clip.stride}th frame, and uses only these."
 
     def warm_up(self) -> None:
         """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
         black = np.zeros((*self.clip.size, 3), np.uint8)
-        self.analyse(LiveFrame(0, black, 0.0, first_images=[black]))
+        self.analyse(LiveFrame(number=0, image=black, time_s=0.0, first_images=[black]))
         self.reset()
 
     def push(self, image: Array, time_s: float | None = None) -> dict[str, Tensor]:
@@ -123,7 +133,8 @@ class Streamer:
             A prediction that is known to be wrong is NaN, and the attribute ``withheld`` has the reason. The attribute
             ``lesions`` lists those that were seen within the last second.
         """
-        for frame in self.pacer.push(LiveFrame(next(self._frame_numbers), image, time_s)):
+        arrived = LiveFrame(next(self._frame_numbers), image, time_s)
+        for frame in self.pacer.push(arrived):  # yields nothing if the frame is skipped
             self._predictions = self.analyse(frame).predictions
         return {name: value.clone() for name, value in self._predictions.items()}
 
@@ -141,11 +152,11 @@ class Streamer:
         yield from intake.finish()
 
     def analyse(self, frame: LiveFrame) -> LiveFrame:
-        """Run the remaining pipeline steps on a frame from `admit`. Its ``answers`` are then as `push` describes."""
-        (frame,) = self._later_stages.push(frame)
+        """Run the later steps on a frame from `admit`. Its ``predictions`` are then as `push` describes."""
+        (frame,) = self._later_steps.push(frame)
         predictions = dict(frame.predictions)
         if frame.masks:
-            ((_, mask),) = frame.masks.masks()
+            ((_frame_number, mask),) = frame.masks.masks()  # those of exactly one frame
             predictions[self._mask_output.name] = torch.from_numpy(mask)
         self.withheld = frame.withheld
         self.lesions = list(frame.lesions)
@@ -154,8 +165,8 @@ class Streamer:
     def measure_areas(self, found: Mapping[str, Tensor]) -> dict[str, float]:
         """Return the area of each class in pixels, given the result of `push`. ConfigError: it has no mask."""
         mask = found[self._mask_output.name].numpy(force=True)
-        names = self._mask_output.mask_classes[1:]
-        return {name: float(np.count_nonzero(mask == value)) for value, name in enumerate(names, 1)}
+        foreground_classes = self._mask_output.mask_classes[1:]
+        return {name: float(np.count_nonzero(mask == label)) for label, name in enumerate(foreground_classes, start=1)}
 
     def draw_overlay(self, image: Array, found: Mapping[str, Tensor]) -> Array:
         """Return a frame with its mask drawn over it, given the result of `push`. ConfigError: it has no mask."""
@@ -166,36 +177,3 @@ class Streamer:
         if (output := find_mask_output(self.info.outputs)) is None:
             raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
         return output
-
-
-def _require_streaming(capabilities: Capabilities) -> None:
-    """Raise `ConfigError` if the model needs more than the frames received so far."""
-    info = get_model_info(capabilities.model)
-    model = f"Model {info.spec.name!r}"
-    if info.preprocess:
-        raise ConfigError(
-            f"{model} was trained on videos prepared by {info.preprocess['name']}, which looks at whole videos: frames "
-            "that are still to come cannot be prepared. Use medvid-run predict."
-        )
-    if not info.spec.streaming:
-        raise ConfigError(f"{model} needs whole clips and cannot stream. Use medvid-run predict.")
-    if info.fan_crop != "none":
-        raise ConfigError(
-            f"{model} was trained on clips cropped to their sector, which is found by looking at whole videos (or at "
-            "a mask beside them). Use medvid-run predict."
-        )
-    if info.clip.streams != ("video",):
-        raise ConfigError(f"{model} needs {', '.join(info.clip.streams)}; only video can stream.")
-    if isinstance(capabilities.model, Ensemble):
-        raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
-    # A model that is not causal can still stream if it predicts only masks, and can segment a frame without the others.
-    supports_single_frames = info.frames == 1 or capabilities.temporal_stage is not None
-    segments_frames_independently = supports_single_frames and not list_non_mask_outputs(info.outputs)
-    if not capabilities.is_causal and not segments_frames_independently:
-        if info.spec.base:
-            raise ConfigError(
-                f"{model} cannot stream: frame by frame, its modified network does not give the same predictions as "
-                "for a whole clip. Use medvid-run predict."
-            )
-        # Called for its error, in which the network itself says how to train a causal version.
-        capabilities.network.initial_state(1)

@@ -11,15 +11,13 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_standard.tools.explain.attribution import (
-    METHODS,
+from medvid_standard.tools.explain.attribution import METHODS, enable_gradients, upsample_to_clip
+from medvid_standard.tools.explain.targets import (
     AttributionTarget,
     TargetScorer,
     choose_predicted_target,
-    enable_gradients,
     parse_target,
     select_output,
-    upsample_to_clip,
 )
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a", "b", "c"))

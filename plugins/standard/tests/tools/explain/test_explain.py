@@ -22,8 +22,12 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io.json import write_json
 from medvid_core.specs import ClipSpec
-from medvid_standard.tools.explain.attribution import Attribution, AttributionTarget, TargetScorer
-from medvid_standard.tools.explain.explain import explain, explain_case, list_map_warnings, write_explanation
+from medvid_standard.tools.explain.attribution import Attribution
+from medvid_standard.tools.explain.explain import explain
+from medvid_standard.tools.explain.explanation import list_map_warnings
+from medvid_standard.tools.explain.targets import AttributionTarget, TargetScorer
+from medvid_standard.tools.explain.video_maps import explain_case
+from medvid_standard.tools.explain.writing import write_explanation
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a4c", "psax"))
 GRADE = OutputSpec(name="grade", task="ordinal", classes=("0", "1", "2"))

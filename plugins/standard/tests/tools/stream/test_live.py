@@ -15,7 +15,7 @@ from pydicom.dataset import FileDataset, FileMetaDataset
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
-from medvid_standard.tools.stream import live
+from medvid_standard.tools.stream import folder_watching, live
 from medvid_standard.tools.stream.live import iterate_live_frames
 
 FRAMES = 12
@@ -178,7 +178,7 @@ def listings(monkeypatch):
     """How often the folder has been listed."""
     seen = []
     real = os.scandir
-    monkeypatch.setattr(live.os, "scandir", lambda folder: seen.append(folder) or real(folder))
+    monkeypatch.setattr(folder_watching.os, "scandir", lambda folder: seen.append(folder) or real(folder))
     return seen
 
 
@@ -190,19 +190,19 @@ def test_a_folder_in_batches_is_in_natural_order(tmp_path, monkeypatch):
     """However few names are kept at a time."""
     names = [f"f{number}.png" for number in (*range(2, 30), 100, 101)]
     save(tmp_path, *reversed(names), "g.txt", ".hidden.png")
-    monkeypatch.setattr(live, "MAX_NAMES_PER_LISTING", 3)
-    monkeypatch.setattr(live, "MIN_CONSECUTIVE_FRAMES", 10**6)
+    monkeypatch.setattr(folder_watching, "MAX_NAMES_PER_LISTING", 3)
+    monkeypatch.setattr(folder_watching, "MIN_CONSECUTIVE_FRAMES", 10**6)
     assert values(iterate_live_frames(str(tmp_path), idle_s=0.1)) == [sum(name.encode()) % 256 for name in names]
 
 
 def test_numbered_frames_are_taken_without_listing_the_folder(tmp_path, listings):
     """The cost of a frame does not grow with the folder, nor does what is remembered."""
-    save(tmp_path, *(f"f{number:03}.png" for number in range(live.MIN_CONSECUTIVE_FRAMES + 1)))
+    save(tmp_path, *(f"f{number:03}.png" for number in range(folder_watching.MIN_CONSECUTIVE_FRAMES + 1)))
     frames = iterate_live_frames(str(tmp_path), idle_s=5)
-    for _ in range(live.MIN_CONSECUTIVE_FRAMES + 1):
+    for _ in range(folder_watching.MIN_CONSECUTIVE_FRAMES + 1):
         next(frames)
     before = len(listings)
-    for number in range(live.MIN_CONSECUTIVE_FRAMES + 1, 60):
+    for number in range(folder_watching.MIN_CONSECUTIVE_FRAMES + 1, 60):
         save(tmp_path, f"f{number:03}.png")
         assert next(frames).number == number
     assert len(listings) == before
@@ -217,7 +217,7 @@ def test_a_number_left_out_is_no_end(tmp_path, listings):
     assert len(list(iterate_live_frames(str(tmp_path), idle_s=0.5))) == 23
 
 
-@pytest.mark.parametrize("start", [3, live.MIN_CONSECUTIVE_FRAMES + 5])
+@pytest.mark.parametrize("start", [3, folder_watching.MIN_CONSECUTIVE_FRAMES + 5])
 def test_a_frame_that_comes_late_is_refused(tmp_path, start):
     """A file was added to … after … was taken, but comes before it by name. … number the files as they are written."""
     save(tmp_path, *(f"f{number}.png" for number in range(10, 10 + start)))
