@@ -8,8 +8,9 @@ Components:
 
 - ``tasks/``, ``losses/`` and ``metrics/`` define what a model predicts, how it is trained, and how it is scored.
 - ``unet/`` and ``baselines/`` are the baselines for video models. ``pretrained.py`` lists published image encoders.
-- ``layers/`` has building blocks of networks. ``prepare/`` preprocesses whole videos once, and caches them and the
-  features of frozen encoders. ``prompts/`` propagates a user's points, boxes and masks through a video.
+- ``layers/`` has building blocks of networks; ``layers/fitted_pooling/`` pools the videos of a study.
+- ``prepare/`` preprocesses whole videos once, and caches them and the features of frozen encoders. ``prompts/``
+  propagates a user's points, boxes and masks through a video.
 - ``trackers.py`` logs a run to experiment trackers. ``render/`` gives plugin authors helpers for text and plots.
 
 Data:
