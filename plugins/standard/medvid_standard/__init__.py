@@ -18,16 +18,19 @@ Data:
 - ``datasets/`` lists the cases in a user's files. ``datasets/layouts/`` reads folder layouts,
   ``datasets/manifest_parts/`` reads a table of clips, and ``datasets/manifest_parts/events/`` reads temporal
   annotations. ``datasets/masks/`` matches masks to frames.
-- ``annotations/`` reads and writes the files of annotation tools. ``annotated/`` reads the folder of ``annotate``.
+- ``annotations/`` reads and writes the files of annotation tools, such as ``annotations/coco/``, ``annotations/cvat/``
+  and ``annotations/label_studio/``; ``annotations/names/`` matches them to videos. ``annotated/`` reads the folder of
+  ``annotate``.
 - ``formats/`` reads DICOM, NIfTI and NRRD, ``tables/`` reads CSV and Excel, and ``shards/`` reads and writes tar files.
-  ``formats/dicom/`` reads a single DICOM file.
+  ``formats/dicom/`` and ``formats/nifti/`` read single files, and ``formats/marks/`` detects burned-in annotations.
 - ``phantoms/`` generates synthetic videos. ``limits.py`` limits the sizes of inputs.
 
 Commands:
 
 - ``tools/`` has a folder for each command: ``tools/board/``, ``tools/calibrate/``, ``tools/compare/``, ``tools/cv/``,
   ``tools/explain/``, ``tools/preprocess/``, ``tools/report/`` and ``tools/stream/``. ``tools/check/`` is the command
-  ``data``, ``tools/pack/`` is ``data pack``, and ``tools/checklist/`` fills in the checklists of ``report``.
+  ``data``, ``tools/pack/`` is ``data pack``, and ``tools/checklist/`` fills in the checklists of ``report``
+  with the statements of ``tools/checklist/facts/``.
 - ``hosting.py`` serves a page to a browser.
 
 Most additions can be a plugin of their own. To add one to this package, edit these places:
