@@ -28,7 +28,8 @@ from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_standard.phantoms import walker
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import resolve_stage_settings, select_needed_stages
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import POSE_MODELS, GaitConfig
 from medvid_two_stream.preprocess.stages import list_steps

@@ -37,7 +37,7 @@ def contours(patients: int, seed: int, spread: float) -> tuple[Tensor, Tensor, T
         time = np.array([rng.uniform(0, 60 / rate)])
         activation = (1 - volume_curve(time, rate)).astype(np.float32)
         radius, length = drawn.radius(level, right, activation), drawn.length(activation)
-        rest, wall = drawn.rest(level, right)
+        rest, wall = drawn.compute_rest_shape(level, right)
         thickness = np.sqrt(radius**2 + (2 * rest + wall) * wall * (drawn.length_mm / length)) - radius
         features.append(np.log(np.concatenate([radius, thickness, length])))
         stills.append(still % 7)

@@ -21,7 +21,8 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.io import checkpoint
 from medvid_core.training.trainer import Trainer
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import Made, Stage, Work, prepare_case
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import Made, Stage, Work
 
 KEPT = Path(__file__).with_name("kept")
 WORDS = ("--model", "unet", "preset=tiny", "dataset.cases=5", "dataset.frames=4", "dataset.size=[32,32]")

@@ -153,7 +153,7 @@ def test_a_point_with_another_name_is_refused(folder):
 def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
     """The apex at its top; the hinges of the valve at the ends of its lower border."""
     import medvid
-    from medvid_standard.phantoms.echo import render_case
+    from medvid_standard.phantoms.echo_scene import render_case
 
     for case in medvid.open_dataset("echo-landmarks", cases=4).cases:
         _, masks = render_case(case.streams["video"].options)

@@ -13,9 +13,10 @@ from medvid.media import video
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_stream
 from medvid_core.errors import ConfigError
-from medvid_standard.phantoms.gait import STREAM_JOINTS
+from medvid_standard.phantoms.gait_scene import STREAM_JOINTS
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import resolve_stage_settings, select_needed_stages
 from medvid_two_stream.config import JOINTS, PAIRED_JOINTS, TwoStreamConfig, list_two_stream_inputs
 from medvid_two_stream.network.inputs import render_joint_heatmaps
 from medvid_two_stream.preprocess.config import GaitConfig

@@ -21,9 +21,10 @@ from medvid.testing.parity import load_module, read_tensors, read_values
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CheckpointError, ConfigError, DataError, shell_quote
-from medvid_standard.phantoms.gait import compute_ground_truth
+from medvid_standard.phantoms.gait_scene import compute_ground_truth
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import resolve_stage_settings, select_needed_stages
 from medvid_two_stream.preprocess.boxes import compute_iou, crop, smooth_squares
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.flow import compute_raft_flow

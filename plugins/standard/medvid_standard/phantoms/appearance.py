@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from medvid_standard.phantoms.walker import Doubles
+from medvid_standard.phantoms.gait_curves import Doubles
 
 Floats = npt.NDArray[np.float32]
 Colour = tuple[float, float, float]

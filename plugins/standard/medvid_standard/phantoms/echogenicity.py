@@ -10,7 +10,8 @@ import math
 
 import numpy as np
 
-from medvid_standard.phantoms.heart import Floats, LeftVentricle, WallCoordinates, smoothstep
+from medvid_standard.phantoms.heart import smoothstep
+from medvid_standard.phantoms.ventricle import Floats, LeftVentricle, WallCoordinates
 
 
 def compute_echogenicity(
@@ -111,7 +112,7 @@ def _draw_annuli_and_valves(
     """Bright fibrous rings where the leaflets hinge, and the leaflets of both valves."""
     x = points.x
     length = points.length_mm
-    septal, lateral = lv.hinges(activation)
+    septal, lateral = lv.locate_hinges(activation)
     axis_x, half_width = _locate_right_ventricle(lv, activation)
     rings = np.zeros_like(x)
     for centre_x, sigma_mm, amplitude in (

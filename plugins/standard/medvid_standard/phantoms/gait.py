@@ -8,29 +8,23 @@ Two cues distinguish the classes, and either can be switched off.
   each fast and then nearly halted. Cadence, stride, path and the frequency of each pose have the same distribution in
   both classes: only the change from one frame to the next differs.
 
-A cue that is switched off has the same distribution in both classes. `medvid_standard.phantoms.walker` defines how a
-body walks, `medvid_standard.phantoms.figure` and `medvid_standard.phantoms.room` what it looks like.
+A cue that is switched off has the same distribution in both classes.
 
-`sample_patient_walks` samples the parameters of each video (a `Walk`), and `render` turns them into frames.
+This module samples the parameters of each video (a `Walk`), and `medvid_standard.phantoms.gait_scene` renders them. The
+*phase* counts gait cycles (strides), and x runs along the direction of walking, from the middle of the image. A
+person's hips are at about x = ``place_m`` + phase * length of a stride.
 """
 
-import functools
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from medvid_standard.phantoms.appearance import PersonAppearance, sample_appearance
-from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
-from medvid_standard.phantoms.figure import Figure, Floats, project_joints
+from medvid_standard.phantoms.gait_curves import Doubles
 from medvid_standard.phantoms.gait_timing import GaitTiming, sample_gait_timing, sample_lag_s
-from medvid_standard.phantoms.room import draw_backdrop, draw_room
-from medvid_standard.phantoms.walker import Doubles, GaitStyle, Joints, compute_standing_joints, joints
-
-Bytes = npt.NDArray[np.uint8]
+from medvid_standard.phantoms.walker import GaitStyle
 
 CLASSES = ("control", "deformity")
 CUES = ("both", "static", "dynamic")
@@ -43,7 +37,6 @@ _LEAN_GAP_DEG = 8.0
 _LEAN_SD_DEG = 2.4
 
 _MARGIN_M = 1.0  # room that the outline of a walker needs beyond the path of the hips
-_FLOOR_LINE = 0.80  # where wall and floor meet, as a fraction of the image height
 _ASSISTANT_OFFSET = 0.025  # how much higher an assistant's feet are, as a fraction of the image height
 
 
@@ -100,8 +93,8 @@ class Person:
     Attributes:
         looks: build and clothes.
         style: how they walk.
-        phase: of the gait cycle in each frame [T]; see `medvid_standard.phantoms.walker`.
-        place_m: offset added to the distance walked, along the direction of walking.
+        phase: the number of gait cycles walked, in each frame [T].
+        place_m: their x at phase 0, or where they stand.
         ground: image row at their feet.
         stands: whether they stand still instead of walking.
     """
@@ -112,6 +105,11 @@ class Person:
     place_m: float
     ground: float
     stands: bool = False
+
+    @property
+    def stride_m(self) -> float:
+        """The distance covered in one gait cycle."""
+        return self.style.stride * self.looks.height_m
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,7 +150,7 @@ class Walk:
     @property
     def speed_m_s(self) -> float:
         """Mean walking speed."""
-        return self.patient.style.stride * self.patient.looks.height_m / self.cycle_s
+        return self.patient.stride_m / self.cycle_s
 
 
 class _PatientTraits(NamedTuple):
@@ -257,10 +255,13 @@ def _sample_framing(
     body_height_m = traits.appearance.height_m
     stride_m = traits.style.stride * body_height_m
     distance_m = stride_m * float(steady_phase[-1] - steady_phase[0])
-    pixels_per_m = min(traits.height_fraction * height / body_height_m, width / (distance_m + _MARGIN_M))
+    scale_for_body = traits.height_fraction * height / body_height_m
+    scale_for_path = width / (distance_m + _MARGIN_M)
+    pixels_per_m = min(scale_for_body, scale_for_path)
+    # Centre the path in the image, then shift it at random within the width that is left.
     spare_m = width / pixels_per_m - distance_m - _MARGIN_M
-    middle_m = stride_m * float(steady_phase[0] + steady_phase[-1]) / 2
-    return pixels_per_m, float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
+    path_middle_m = stride_m * float(steady_phase[0] + steady_phase[-1]) / 2
+    return pixels_per_m, float(rng.uniform(-0.5, 0.5)) * spare_m - path_middle_m
 
 
 def _sample_assistant(
@@ -275,17 +276,20 @@ def _sample_assistant(
     height_m = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
     appearance = sample_appearance(rng, (height_m, height_m))
     style = GaitStyle(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
-    patient_stride_m = patient.style.stride * patient.looks.height_m
-    speed_m_s = patient_stride_m / cycle_s
+    stride_m = style.stride * height_m
+
+    # The assistant covers the same distance as the patient, with strides of their own length.
+    speed_m_s = patient.stride_m / cycle_s
     walked_m = (steady_phase - steady_phase[0]) * cycle_s * speed_m_s
-    phase = float(rng.uniform()) + walked_m / (style.stride * height_m)
-    behind_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))
-    start_m = patient.place_m + patient_stride_m * float(steady_phase[0])
+    phase = float(rng.uniform()) + walked_m / stride_m
+
+    ahead_of_patient_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))  # negative: behind
     stands = bool(rng.random() < 0.4)
     if stands:
         offset_m = float(rng.uniform(-0.4, 0.4)) * width_m
     else:
-        offset_m = start_m + behind_m - style.stride * height_m * phase[0]
+        patient_start_m = patient.place_m + patient.stride_m * float(steady_phase[0])
+        offset_m = patient_start_m + ahead_of_patient_m - stride_m * phase[0]
     return Person(
         looks=appearance,
         style=style,
@@ -294,130 +298,3 @@ def _sample_assistant(
         ground=patient.ground - _ASSISTANT_OFFSET * image_height,
         stands=stands,
     )
-
-
-def compute_body_joints(person: Person) -> Joints:
-    """Joints of a person in each frame, name → [T, 2] in body heights, as in `medvid_standard.phantoms.walker`.
-
-    x is measured from the middle of the image, along the direction of walking.
-    """
-    phase = np.array(person.phase)
-    positions = compute_standing_joints(len(phase), person.style) if person.stands else joints(phase, person.style)
-    shift = np.array([person.place_m / person.looks.height_m, 0.0])
-    return {name: position + shift for name, position in positions.items()}
-
-
-def compute_image_joints(walk: Walk, person: Person) -> Joints:
-    """Joints of a person in pixels, name → [T, 2] (column, row)."""
-    origin = (walk.size[1] / 2, person.ground)
-    return project_joints(compute_body_joints(person), person.looks.height_m, walk.scale, walk.direction, origin)
-
-
-STREAM_JOINTS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
-"""Joints of either side in the stream ``joints``; before them comes the nose, then left and right of each."""
-
-
-@cache_rendering
-def compute_joint_stream(walk: Walk) -> Floats:
-    """Return where the patient's joints are in the video, float32 [T,17,2]: x and y, 0 at the first pixel's centre."""
-    positions = _get_scene(walk).patient_joints
-    nose = (positions["crown"] + positions["chin"]) / 2
-    limbs = [positions[f"{side}_{name}"] for name in STREAM_JOINTS for side in ("left", "right")]
-    return np.asarray(np.stack([nose, *limbs], 1) - 0.5, np.float32)
-
-
-@dataclass(frozen=True, kw_only=True)
-class WalkGroundTruth:
-    """The exact position of the patient in every frame.
-
-    Attributes:
-        mask: fraction of each pixel that the patient covers [T, H, W], 0 to 1.
-        box: left, top, right, bottom of the pixels that are more than half covered [T, 4], right and bottom exclusive.
-        joints: name → [T, 2], column and row in pixels.
-    """
-
-    mask: Floats
-    box: npt.NDArray[np.int64]
-    joints: Joints
-
-
-def compute_ground_truth(walk: Walk) -> WalkGroundTruth:
-    """Return mask, box and joints of the patient in every frame; nobody stands in front of them."""
-    scene = _get_scene(walk)
-    patient_figure = scene.figures[-1]
-    mask = np.zeros((walk.frames, *walk.size), np.float32)
-    unused_canvas = np.zeros((*walk.size, 3), np.float32)
-    for frame, coverage in enumerate(mask):
-        patient_figure.paint(unused_canvas, coverage, scene.patient_joints, frame)
-    box = np.zeros((walk.frames, 4), np.int64)
-    for frame, inside in enumerate(mask > 0.5):
-        columns = np.flatnonzero(inside.any(0))
-        rows = np.flatnonzero(inside.any(1))
-        box[frame] = columns[0], rows[0], columns[-1] + 1, rows[-1] + 1
-    return WalkGroundTruth(mask=mask, box=box, joints=scene.patient_joints)
-
-
-class _WalkScene:
-    """The renderer of one video. It holds the background, the people and their joints; the patient comes last."""
-
-    def __init__(self, walk: Walk) -> None:
-        persons = [person for person in (walk.assistant, walk.patient) if person is not None]
-        self.walk = walk
-        rng = np.random.default_rng((*walk.room, 2**31))  # no video has this number
-        is_plain = walk.setting == "laboratory"
-        self.room = draw_backdrop(rng, walk.size) if is_plain else draw_room(rng, walk.size, _FLOOR_LINE * walk.size[0])
-        self.figures = [
-            Figure(person.looks, 0.0 if person.stands else person.style.kyphosis, walk.scale, walk.direction)
-            for person in persons
-        ]
-        self.joints = [compute_image_joints(walk, person) for person in persons]
-        self.patient_joints = self.joints[-1]
-        self.grounds = [person.ground for person in persons]
-
-    def draw(self, frame: int) -> Bytes:
-        """One frame [H, W, 3]."""
-        canvas = self.room.copy()
-        coverage = np.zeros(self.walk.size, np.float32)
-        for joints_px, ground in zip(self.joints, self.grounds, strict=True):
-            self._add_shadow(canvas, joints_px, ground, frame)
-        for figure, joints_px in zip(self.figures, self.joints, strict=True):
-            figure.paint(canvas, coverage, joints_px, frame)
-        rng = np.random.default_rng((*self.walk.stream, frame))
-        canvas += rng.standard_normal(canvas.shape, dtype=np.float32) * np.float32(self.walk.noise / 255.0)
-        canvas *= np.float32(1.0 + 0.006 * rng.standard_normal())  # the lamps flicker
-        return np.asarray(np.clip(canvas * 255.0 + 0.5, 0.0, 255.0), dtype=np.uint8)
-
-    def _add_shadow(self, canvas: Floats, joints_px: Joints, ground: float, frame: int) -> None:
-        """Darken the floor below hips and feet."""
-        top = int(_FLOOR_LINE * self.walk.size[0])
-        rows = np.arange(top, self.walk.size[0], dtype=np.float32)[:, None] - np.float32(ground)
-        columns = np.arange(self.walk.size[1], dtype=np.float32)
-        pixels_per_m = self.walk.scale
-        shadow = np.zeros((len(rows), len(columns)), np.float32)
-        for name, radius_m, strength in (("hips", 0.33, 0.22), ("right_ball", 0.13, 0.3), ("left_ball", 0.13, 0.3)):
-            joint_column, joint_row = joints_px[name][frame]
-            # A foot's shadow fades as the foot leaves the ground.
-            contact = 1.0 if name == "hips" else float(np.exp((joint_row - ground) / (0.06 * pixels_per_m)))
-            dx = (columns - joint_column) / (radius_m * pixels_per_m)
-            dy = rows / (0.05 * pixels_per_m)
-            squared_distance = dx**2 + dy**2
-            shadow += np.float32(strength * min(contact, 1.0)) * np.exp(-squared_distance)
-        canvas[top:] *= (1.0 - np.minimum(shadow, 0.6))[..., None]
-
-
-_get_scene = functools.lru_cache(maxsize=32)(_WalkScene)
-
-
-def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
-    """Render the requested frames of a video (None: all) [T, H, W, 3], colours in 0 to 255.
-
-    Frames are rendered one by one, so a short clip of a long video costs no more than its own frames.
-    """
-    if frames is None:
-        frames = range(walk.frames)
-    return np.stack([_render_frame(walk, int(frame)) for frame in frames])
-
-
-@cache_rendering
-def _render_frame(walk: Walk, frame: int) -> Bytes:
-    return _get_scene(walk).draw(frame)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid_standard.phantoms.walker import Doubles
+from medvid_standard.phantoms.gait_curves import Doubles
 
 # The ranges from which a patient's values are sampled.
 _DRIFT_PERIOD_S = (1.2, 1.6)  # period of the slow drift that everybody has

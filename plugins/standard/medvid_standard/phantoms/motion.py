@@ -8,30 +8,37 @@ anywhere in the beat.
 video. `medvid_standard.datasets.layouts.motion_phantom` builds the tasks, and the setting ``question`` selects one.
 """
 
-import math
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from medvid_standard.phantoms import speckle
+from medvid_standard.phantoms.anatomy import Anatomy
 from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
-from medvid_standard.phantoms.echo import VENDORS, Bytes, EchoCase, _Scene, find_activation
-from medvid_standard.phantoms.heart import LeftVentricle, volume_curve
+from medvid_standard.phantoms.echo import VENDORS, EchoCase
+from medvid_standard.phantoms.echo_scene import Bytes, EchoScene
+from medvid_standard.phantoms.heart import Doubles
 from medvid_standard.phantoms.rhythm import Rhythm
 from medvid_standard.phantoms.speckle import STYLES
+from medvid_standard.phantoms.ventricle import LeftVentricle, compute_cavity_radius_mm
 
-Doubles = npt.NDArray[np.float64]
+
+class ClipLength(NamedTuple):
+    """The length of a clip: its number of frames, and the number of usual heartbeats that they cover."""
+
+    frames: int
+    beats: int
+
 
 DEFAULT_CLIP_LENGTHS = {
-    "order": (16, 1),
-    "ejection_fraction": (16, 1),
-    "study": (16, 1),
-    "arrhythmia": (48, 4),
-    "stall": (48, 4),
-    "phase": (32, 2),
-    "progression": (16, 1),
+    "order": ClipLength(frames=16, beats=1),
+    "ejection_fraction": ClipLength(frames=16, beats=1),
+    "study": ClipLength(frames=16, beats=1),
+    "arrhythmia": ClipLength(frames=48, beats=4),
+    "stall": ClipLength(frames=48, beats=4),
+    "phase": ClipLength(frames=32, beats=2),
+    "progression": ClipLength(frames=16, beats=1),
 }
 """The questions, with the default frames and beats of a clip (for ``progression``: of a visit)."""
 
@@ -92,12 +99,12 @@ class MotionPhantomConfig:
         self.slope_per_year = (self.slope_per_year[0], self.slope_per_year[1])
 
     @property
-    def length(self) -> tuple[int, int]:
+    def length(self) -> ClipLength:
         """Frames and beats of a clip (of a visit)."""
-        frames, beats = DEFAULT_CLIP_LENGTHS[self.question]
-        return (
-            self.frames if self.frames is not None else frames,
-            self.beats if self.beats is not None else beats,
+        default = DEFAULT_CLIP_LENGTHS[self.question]
+        return ClipLength(
+            frames=default.frames if self.frames is None else self.frames,
+            beats=default.beats if self.beats is None else self.beats,
         )
 
     def validate(self) -> None:
@@ -124,91 +131,12 @@ class MotionPhantomConfig:
         checker.check_number("measurement_noise", self.measurement_noise, 0.0, 50.0)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Anatomy:
-    """One patient as seen in a single frame: nothing here depends on how much the heart ejects.
-
-    Lengths refer to the ventricle at its mean volume over the beat.
-
-    Attributes:
-        vendor: the style of the scanner.
-        heart_rate_bpm: the usual heart rate.
-        length_mm, radius_mm: the long axis of the cavity, and its largest half-width.
-        septum_mm, lateral_mm: the thickness of the two walls.
-        longitudinal: the shortening of the long axis, relative to that of the radius.
-        depth_mm: the imaging depth.
-        apex_mm: the position of the apex: x from the middle of the sector, and depth.
-        tilt_rad: the tilt of the long axis.
-    """
-
-    vendor: str
-    heart_rate_bpm: float
-    length_mm: float
-    radius_mm: float
-    septum_mm: float
-    lateral_mm: float
-    longitudinal: float
-    depth_mm: float
-    apex_mm: tuple[float, float]
-    tilt_rad: float
-
-    def ventricle(self, ejection_fraction: float) -> LeftVentricle:
-        """Return the ventricle that ejects this percentage, and has this anatomy's size at its mean volume."""
-        contraction = self._fit_contraction(ejection_fraction)
-        mean_activation = 1.0 - self._mean_fullness()
-        # Sizes at end-diastole. The wall keeps its volume, which determines its thickness.
-        radius = self.radius_mm / (1.0 - contraction * mean_activation)
-        length = self.length_mm / (1.0 - self.longitudinal * contraction * mean_activation)
-        septum, lateral = (
-            math.sqrt(radius**2 + (2 * self.radius_mm + wall) * wall * self.length_mm / length) - radius
-            for wall in (self.septum_mm, self.lateral_mm)
-        )
-        return LeftVentricle(
-            length_mm=length,
-            radius_mm=radius,
-            septum_mm=septum,
-            lateral_mm=lateral,
-            contraction=contraction,
-            longitudinal=self.longitudinal,
-            wall="none",
-            severity=0.0,
-        )
-
-    def _fit_contraction(self, ejection_fraction: float) -> float:
-        """Find by bisection the contraction c that gives this ejection fraction, in percent.
-
-        The radius shortens by c and the length by l c, where l is ``longitudinal``. So EF = 1 - (1 - c)^2 (1 - l c).
-        """
-        low = 0.0
-        high = 1.0
-        for _ in range(50):
-            middle = (low + high) / 2
-            ejected = 1.0 - (1.0 - middle) ** 2 * (1.0 - self.longitudinal * middle)
-            if 100.0 * ejected < ejection_fraction:
-                low = middle
-            else:
-                high = middle
-        return low
-
-    def _mean_fullness(self) -> float:
-        """Return the fraction of the stroke volume that is in the ventricle, averaged over a beat."""
-        times = np.linspace(0.0, 60.0 / self.heart_rate_bpm, 200, endpoint=False)
-        return float(volume_curve(times, self.heart_rate_bpm).mean())
-
-    def shifted(self, rng: np.random.Generator) -> Anatomy:
-        """Return the same patient after repositioning the probe."""
-        x = self.apex_mm[0] + rng.uniform(-2.0, 2.0)
-        z = self.apex_mm[1] + rng.uniform(-2.0, 2.0)
-        return replace(self, apex_mm=(float(x), float(z)), tilt_rad=self.tilt_rad + float(rng.uniform(-0.04, 0.04)))
-
-
 def sample_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Anatomy:
     """Sample a patient and the ultrasound machine."""
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
     aspect_ratio = rng.uniform(1.55, 1.95)  # length over diameter
     volume_ml = rng.uniform(55.0, 120.0)
-    # The ventricle fills 0.746 of its enclosing cylinder.
-    radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
+    radius = compute_cavity_radius_mm(volume_ml, aspect_ratio)
     wall_mm = rng.uniform(7.0, 14.0)
     apex_x_mm = float(rng.uniform(-2.0, 8.0))
     apex_depth_mm = float(rng.uniform(19.0, 27.0))
@@ -235,7 +163,7 @@ class Recording:
         heart: anatomy, machine, number of frames and frame rate, as a case of the echo phantom.
         stream: random seed of the speckle, the noise and the drift of the probe.
         fullness: fraction of the stroke volume in the ventricle in each frame [T].
-        opening: of the mitral valve in each frame [T].
+        opening: how far the mitral valve is open in each frame [T], 0 to 1.
         noise_db: electronic noise in addition to that of the machine.
     """
 
@@ -269,13 +197,13 @@ def make_recording(
     """Return the recording of a clip.
 
     Args:
-        config: the phantom's.
+        config: the settings of the phantom.
         anatomy: the patient.
         ejection_fraction: in percent.
         rhythm: when the heart beats.
         stream: the random seed of the speckle, the noise and the drift of the probe.
-        heart_time_s: the time within its rhythm at which the heart is shown in each frame [T]; None: the frame's own
-            time.
+        heart_time_s: for each frame [T], the moment of ``rhythm`` that it shows; repeating a moment makes the heart
+            stall. None: the heart runs in real time.
         opening: a fixed state of the mitral valve, so that it reveals nothing; None: it follows the inflow.
     """
     times = frame_times(config, anatomy.heart_rate_bpm)
@@ -296,7 +224,7 @@ def _make_echo_case(
 ) -> EchoCase:
     """The patient in the form that the echo phantom expects."""
     frames, beats = config.length
-    edv, esv = (float(volume) for volume in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
+    edv, esv = (float(volume) for volume in ventricle.compute_edv_and_esv_ml())
     heart = EchoCase(
         index=0,
         seed=config.seed,
@@ -326,11 +254,12 @@ def _make_echo_case(
 def render(recording: Recording) -> Bytes:
     """Render a recording: video [T, H, W], grey in 0 to 255."""
     heart = recording.heart
-    rng = np.random.default_rng(recording.stream)
-    scene = _Scene(heart, rng)
-    # The scene assumes a regular beat that starts near the R peak. Replace its states by those of this recording.
-    scene.noise = scene.noise * speckle.decibels(recording.noise_db)
-    volumes_ml = heart.esv_ml + np.array(recording.fullness) * (heart.edv_ml - heart.esv_ml)
-    scene.activation = find_activation(heart.ventricle, volumes_ml)
-    scene.opening = np.array(recording.opening, np.float32)[:, None, None]
-    return scene.render_all_frames(rng)
+    stroke_volume_ml = heart.edv_ml - heart.esv_ml
+    scene = EchoScene(
+        heart,
+        np.random.default_rng(recording.stream),
+        volumes_ml=heart.esv_ml + np.array(recording.fullness) * stroke_volume_ml,
+        opening=np.array(recording.opening),
+        extra_noise_db=recording.noise_db,
+    )
+    return scene.render_video()

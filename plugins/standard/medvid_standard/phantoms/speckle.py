@@ -3,6 +3,10 @@
 Nothing here depends on the heart: anatomy is passed in as an echogenicity map in beam space and as the material
 coordinates that carry the scatterers, so that the speckle moves with the tissue.
 
+*Beam space* is the polar grid [R, B] on which a scanner records: R depths along each of B beams. Scan conversion
+resamples it to the pixels [H, W]. A *field* is the complex echo amplitude in beam space. *Material coordinates* say
+where a piece of tissue lies at end-diastole, so they stay the same while it moves.
+
 Sources: fully developed speckle as the modulus of a complex Gaussian field, hence Rayleigh distributed
 (Wagner et al. 1983, "Statistics of speckle in ultrasound B-scans"); the point spread as a separable Gaussian in
 beam space, whose width in millimetres therefore grows with depth; the image as the logarithm of the envelope
@@ -15,10 +19,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from medvid_core.arrays import Array
+
 Floats = npt.NDArray[np.floating[Any]]
 Complexes = npt.NDArray[np.complex64]
 
 FACE_MM = 8.0  # the transducer face: no echoes nearer than this
+_TOP_MARGIN = 0.02  # the image begins this fraction of the imaging depth above the probe
 TEXTURE_CELLS = 256  # a power of two: the scatterer texture repeats by a bit mask
 TEXTURE_MM = 0.9  # below the axial resolution of every style, so that each cell holds many scatterers
 
@@ -89,21 +96,24 @@ class Sector:
         """Centres of the pixels, x_mm and z_mm, each [H, W]."""
         rows, columns = np.indices(self.size, dtype=np.float32)
         x = (columns + 0.5 - self.size[1] / 2) * self.spacing_mm
-        z = (rows + 0.5) * self.spacing_mm - 0.02 * self.depth_mm
+        z = (rows + 0.5) * self.spacing_mm - _TOP_MARGIN * self.depth_mm
         return x.astype(np.float32), z.astype(np.float32)
 
     def to_pixels(self, x: Floats, z: Floats) -> tuple[Floats, Floats]:
         """Column and row of points, 0 at the centre of the first pixel: the inverse of `pixels`."""
-        return x / self.spacing_mm + (self.size[1] - 1) / 2, (z + 0.02 * self.depth_mm) / self.spacing_mm - 0.5
+        column = x / self.spacing_mm + (self.size[1] - 1) / 2
+        row = (z + _TOP_MARGIN * self.depth_mm) / self.spacing_mm - 0.5
+        return column, row
 
     def inside(self) -> npt.NDArray[np.bool_]:
         """The pixels covered by the sector [H, W]."""
         x, z = self.pixels()
-        radius, angle = np.hypot(x, z), np.arctan2(x, z)
+        radius = np.hypot(x, z)
+        angle = np.arctan2(x, z)
         within = (radius >= FACE_MM) & (radius <= self.depth_mm) & (np.abs(angle) <= np.deg2rad(self.half_angle_deg))
         return np.asarray(within, dtype=np.bool_)
 
-    def samples(self) -> tuple[Floats, Floats]:
+    def make_beam_grid(self) -> tuple[Floats, Floats]:
         """The beam grid: depths_mm [R] and angles in radians [B], a little finer than the pixels."""
         depths = np.linspace(FACE_MM, self.depth_mm, int(1.25 * min(self.size)), dtype=np.float32)
         half = np.deg2rad(self.half_angle_deg)
@@ -111,22 +121,31 @@ class Sector:
 
     def scan_convert(self, polar: Floats) -> Floats:
         """Beam space [T, R, B] to image [T, H, W], bilinear; 0 outside the sector."""
-        depths, angles = self.samples()
+        depths, angles = self.make_beam_grid()
         inside = self.inside()
-        x, z = (c[inside] for c in self.pixels())
-        row = (np.hypot(x, z) - depths[0]) / (depths[1] - depths[0])
-        column = (np.arctan2(x, z) - angles[0]) / (angles[1] - angles[0])
-        i = np.clip(row.astype(np.intp), 0, len(depths) - 2)
-        j = np.clip(column.astype(np.intp), 0, len(angles) - 2)
-        v = row - i.astype(np.float32)
-        u = column - j.astype(np.float32)
-        flat = polar.reshape(len(polar), -1)
-        corner = i * len(angles) + j
+        x, z = (coordinate[inside] for coordinate in self.pixels())
+
+        # The position of each pixel in beam space: the sample before it, and the weight of the next sample.
+        depth_position = (np.hypot(x, z) - depths[0]) / (depths[1] - depths[0])
+        beam_position = (np.arctan2(x, z) - angles[0]) / (angles[1] - angles[0])
+        depth = np.clip(depth_position.astype(np.intp), 0, len(depths) - 2)
+        beam = np.clip(beam_position.astype(np.intp), 0, len(angles) - 2)
+        depth_weight = depth_position - depth.astype(np.float32)
+        beam_weight = beam_position - beam.astype(np.float32)
+
+        flat = polar.reshape(len(polar), -1)  # [T, R * B]
+        near_index = depth * len(angles) + beam
+        far_index = near_index + len(angles)
+        near = _lerp(flat[:, near_index], flat[:, near_index + 1], beam_weight)
+        far = _lerp(flat[:, far_index], flat[:, far_index + 1], beam_weight)
         image = np.zeros((len(polar), *self.size), np.float32)
-        top = flat[:, corner] * (1 - u) + flat[:, corner + 1] * u
-        bottom = flat[:, corner + len(angles)] * (1 - u) + flat[:, corner + len(angles) + 1] * u
-        image[:, inside] = top * (1 - v) + bottom * v
+        image[:, inside] = _lerp(near, far, depth_weight)
         return image
+
+
+def _lerp(start: Array, end: Array, weight: Floats) -> Array:
+    """Interpolate linearly: ``start`` at weight 0, ``end`` at weight 1."""
+    return np.asarray(start * (1 - weight) + end * weight)
 
 
 def complex_noise(rng: np.random.Generator, shape: tuple[int, ...]) -> Complexes:
@@ -135,47 +154,62 @@ def complex_noise(rng: np.random.Generator, shape: tuple[int, ...]) -> Complexes
     return components.view(np.complex64)[..., 0]
 
 
-def tissue_texture(rng: np.random.Generator, patch_mm: float = 7.0, patch_db: float = 3.5) -> Complexes:
-    """A repeating texture of scatterers [256, 256], one cell each 0.9 mm, whose density varies in patches."""
+def sample_tissue_texture(rng: np.random.Generator, patch_mm: float = 7.0, patch_db: float = 3.5) -> Complexes:
+    """Sample a tileable texture of scatterers [256, 256] of unit power, with one cell for each 0.9 mm.
+
+    Its brightness varies in smooth patches of about ``patch_mm``, with a standard deviation of ``patch_db``.
+    """
     shape = (TEXTURE_CELLS, TEXTURE_CELLS)
-    wave = np.fft.fftfreq(TEXTURE_CELLS, TEXTURE_MM)
-    low_pass = np.exp(-2.0 * (np.pi * patch_mm / 2) ** 2 * (wave[:, None] ** 2 + wave**2))
-    patches = np.fft.ifft2(np.fft.fft2(rng.standard_normal(shape)) * low_pass).real
+    frequencies = np.fft.fftfreq(TEXTURE_CELLS, TEXTURE_MM)
+    gaussian_low_pass = np.exp(-2.0 * (np.pi * patch_mm / 2) ** 2 * (frequencies[:, None] ** 2 + frequencies**2))
+    patches = np.fft.ifft2(np.fft.fft2(rng.standard_normal(shape)) * gaussian_low_pass).real
     texture = complex_noise(rng, shape) * decibels(patch_db * patches / patches.std())
     return np.asarray(texture / np.sqrt((np.abs(texture) ** 2).mean()), dtype=np.complex64)
 
 
-def scatterers(texture: Complexes, x_mm: Floats, y_mm: Floats) -> Complexes:
+def look_up_scatterers(texture: Complexes, x_mm: Floats, y_mm: Floats) -> Complexes:
     """Look up the scatterer texture [256, 256] at material coordinates (any shape), bilinear, repeating."""
-    column, row = x_mm / np.float32(TEXTURE_MM), y_mm / np.float32(TEXTURE_MM)
-    j, i = np.floor(column), np.floor(row)
-    u, v = column - j, row - i
-    wrap = TEXTURE_CELLS - 1
-    j0, i0 = j.astype(np.int32) & wrap, (i.astype(np.int32) & wrap) * TEXTURE_CELLS
-    j1, i1 = (j0 + 1) & wrap, (i0 + TEXTURE_CELLS) & (wrap * TEXTURE_CELLS)
+    left, right, column_weight = _find_texture_cells(x_mm)
+    top, bottom, row_weight = _find_texture_cells(y_mm)
     flat = texture.reshape(-1)
-    top = flat.take(i0 + j0) * (1 - u) + flat.take(i0 + j1) * u
-    bottom = flat.take(i1 + j0) * (1 - u) + flat.take(i1 + j1) * u
+
+    def interpolate_in_row(row: Array) -> Array:
+        row_start = row * TEXTURE_CELLS
+        return _lerp(flat.take(row_start + left), flat.take(row_start + right), column_weight)
+
+    values = _lerp(interpolate_in_row(top), interpolate_in_row(bottom), row_weight)
     # Interpolation averages independent cells: dividing by the norm of the weights restores unit power.
-    weight = np.sqrt(((1 - u) ** 2 + u**2) * ((1 - v) ** 2 + v**2))
-    return np.asarray((top * (1 - v) + bottom * v) / weight, dtype=np.complex64)
+    norm = np.sqrt(((1 - column_weight) ** 2 + column_weight**2) * ((1 - row_weight) ** 2 + row_weight**2))
+    return np.asarray(values / norm, dtype=np.complex64)
+
+
+def _find_texture_cells(position_mm: Floats) -> tuple[Array, Array, Floats]:
+    """Return, along one axis of the texture, the cells before and after each position, and the weight of the second."""
+    position = position_mm / np.float32(TEXTURE_MM)
+    whole_cells = np.floor(position)
+    wrap_mask = TEXTURE_CELLS - 1  # `& wrap_mask` is `% TEXTURE_CELLS`
+    before = whole_cells.astype(np.int32) & wrap_mask
+    after = (before + 1) & wrap_mask
+    return before, after, position - whole_cells
 
 
 def blur(field: Complexes, sigma: float, axis: int) -> Complexes:
     """Convolve with a Gaussian of ``sigma`` samples that keeps the power of white noise; edges repeat."""
     radius = int(np.ceil(2.2 * sigma))
-    taps = np.exp(-0.5 * (np.arange(-radius, radius + 1) / max(sigma, 1e-6)) ** 2)
-    taps = (taps / np.sqrt((taps**2).sum())).astype(np.float32)
-    width = [(0, 0)] * field.ndim
-    width[axis] = (radius, radius)
-    padded = np.moveaxis(np.pad(field, width, mode="edge"), axis, 0)
-    length = field.shape[axis]
-    total: Complexes = padded[radius : radius + length] * taps[radius]
-    for k in range(1, radius + 1):
-        total += (padded[radius - k : radius - k + length] + padded[radius + k : radius + k + length]) * taps[
-            radius + k
-        ]
-    return np.moveaxis(total, 0, axis)
+    kernel = np.exp(-0.5 * (np.arange(-radius, radius + 1) / max(sigma, 1e-6)) ** 2)
+    kernel = (kernel / np.sqrt((kernel**2).sum())).astype(np.float32)
+    padding = [(0, 0)] * field.ndim
+    padding[axis] = (radius, radius)
+    padded = np.moveaxis(np.pad(field, padding, mode="edge"), axis, 0)
+
+    def shift(offset: int) -> Complexes:
+        start = radius + offset
+        return padded[start : start + field.shape[axis]]
+
+    blurred: Complexes = shift(0) * kernel[radius]
+    for offset in range(1, radius + 1):  # the kernel is symmetric
+        blurred += (shift(-offset) + shift(offset)) * kernel[radius + offset]
+    return np.moveaxis(blurred, 0, axis)
 
 
 def decibels(level_db: float | Floats) -> Floats:
@@ -183,18 +217,20 @@ def decibels(level_db: float | Floats) -> Floats:
     return np.asarray(10.0 ** (np.asarray(level_db) / 20.0), dtype=np.float32)
 
 
-def point_spread(field: Complexes, sector: Sector, style: ScannerStyle) -> Complexes:
+def apply_point_spread(field: Complexes, sector: Sector, style: ScannerStyle) -> Complexes:
     """Blur echoes [T, R, B] like the beam.
 
     The lateral blur is constant in angle, so in mm it grows with depth; beyond the focus it is wider still.
     """
-    depths, angles = sector.samples()
-    beams = np.deg2rad(style.beam_deg) / float(angles[1] - angles[0])
-    near = blur(blur(field, style.pulse_mm / float(depths[1] - depths[0]), 1), beams, 2)
-    far = blur(near, 0.9 * beams, 2)
-    blend = np.clip((depths - 0.45 * depths[-1]) / (0.55 * depths[-1]), 0, 1)[:, None].astype(np.float32)
-    near += (far - near) * blend
-    return near
+    depths, angles = sector.make_beam_grid()
+    axial_sigma = style.pulse_mm / float(depths[1] - depths[0])  # both in samples
+    lateral_sigma = np.deg2rad(style.beam_deg) / float(angles[1] - angles[0])
+    focused = blur(blur(field, axial_sigma, axis=1), lateral_sigma, axis=2)
+    defocused = blur(focused, 0.9 * lateral_sigma, axis=2)
+    focus_depth_mm = 0.45 * depths[-1]
+    beyond_focus = np.clip((depths - focus_depth_mm) / (0.55 * depths[-1]), 0, 1)  # 0 up to the focus, 1 at the far end
+    focused += (defocused - focused) * beyond_focus[:, None].astype(np.float32)
+    return focused
 
 
 def measure_rms(field: Complexes, sector: Sector, style: ScannerStyle, bands: int = 8) -> Floats:
@@ -203,11 +239,11 @@ def measure_rms(field: Complexes, sector: Sector, style: ScannerStyle, bands: in
     The blur favours signals that are correlated between samples, more so on a fine grid: dividing by the level of plain
     tissue gives levels in dB the same meaning at every image size.
     """
-    depths, _ = sector.samples()
-    power = (np.abs(point_spread(field, sector, style)[0]) ** 2).mean(axis=1)
-    middle = [float(band.mean()) for band in np.array_split(depths, bands)]
-    levels = [float(band.mean()) for band in np.array_split(power, bands)]
-    return np.sqrt(np.interp(depths, middle, levels)).astype(np.float32)[:, None]
+    depths, _ = sector.make_beam_grid()
+    power = (np.abs(apply_point_spread(field, sector, style)[0]) ** 2).mean(axis=1)
+    band_depths = [float(band.mean()) for band in np.array_split(depths, bands)]
+    band_powers = [float(band.mean()) for band in np.array_split(power, bands)]
+    return np.sqrt(np.interp(depths, band_depths, band_powers)).astype(np.float32)[:, None]
 
 
 def compress(amplitude: Floats, style: ScannerStyle, white_db: float = 18.5) -> Floats:

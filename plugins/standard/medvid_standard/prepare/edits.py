@@ -18,7 +18,8 @@ from medvid.system.hashes import hash_value
 from medvid_core.errors import PluginError
 from medvid_core.io.files import sha256
 from medvid_standard.prepare.cache import Cache, Entry
-from medvid_standard.prepare.stages import Stage, prepare_case
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import Stage
 
 
 def is_editable_preprocessor(name: str) -> bool:

@@ -19,25 +19,20 @@ from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
 from medvid.own.changes import is_changed
-from medvid.own.probe_inputs import make_batch
-from medvid.own.sketches import isolate_computation, sum_buckets
 from medvid.prediction.adaptation import Adaptation
-from medvid.runs.weights import hash_weights
-from medvid.system.bfloat16 import uses_bfloat16
 from medvid.system.cache_folder import FRAMES_PER_CACHE_BLOCK, find_cache_root
 from medvid.system.clocks import time_cache_filling
 from medvid.system.hashes import hash_value
-from medvid.system.packages import PACKAGES
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import list_spread_starts
 from medvid_core.data.transforms import normalise
 from medvid_core.errors import ConfigError
-from medvid_standard.prepare.cache import Cache
+from medvid_standard.prepare.cache import Cache, Entry
+from medvid_standard.prepare.feature_keys import describe_features
 
-VERSION = 1
-"""A component of every key. Increase it when the same settings give other features, as after a change to resizing."""
+_FEATURES_FILE = "features.safetensors"
 
 
 class _Window(NamedTuple):
@@ -90,51 +85,16 @@ class CachedFeatures:
         self.window = window
         self.dtype = dtype
         self.cache = Cache(find_cache_root(clips.cache) / "features")
-        self.settings = hash_value({**self._describe_features(), **settings})
-
-    def _describe_features(self) -> dict[str, Any]:
-        """Return what all cache keys share. Options appear only if they are in use, so older entries stay valid."""
-        config = self.clips.config
-        description: dict[str, Any] = {
-            "version": VERSION,
-            "weights": "" if is_changed(self.encoder) else _get_weights_hash(self.encoder),
-            "clip": (config.size, config.padding, config.fan_crop),
-        }
-        if config.black_out:
-            description["black_out"] = True
-        if self.clips.feature_precision == "bf16":  # as in training
-            description["precision"] = "bf16"
-        if uses_bfloat16(self.encoder):  # as in `Predictor`
-            description["large layers"] = "bf16"
-        # A user's function may be edited while the weights stay the same, so the key must also reflect its output.
-        if _is_editable(self.encode) and not is_changed(self.encoder):
-            description["code"] = self._fingerprint_encoder()
-        description["normalisation"] = (self.clips.spec.mean, self.clips.spec.std)
-        return description
-
-    def _fingerprint_encoder(self) -> str:
-        """Return a summary of the encoder's output for fixed synthetic frames, which changes if its code does.
-
-        The summary is rounded to three digits. If noise changes a digit, the only consequence is a cache miss. It is
-        kept on the encoder, so that it is computed once for the same weights and kind of clip.
-        """
-        clip = replace(self.clips.spec, frames=self.window, size=self.clips.config.size)
-        fingerprints = vars(self.encoder).setdefault("medvid_fingerprints", {})
-        key = f"{_get_weights_hash(self.encoder)} {clip}"
-        if key not in fingerprints:
-            device = next(self.encoder.parameters()).device
-            with isolate_computation(), torch.no_grad():
-                features = self.encode(make_batch(1, clip, ())["video"].to(device)).cpu()
-            checksums = sum_buckets([("features", features)])[:4].tolist()
-            fingerprints[key] = " ".join(f"{value:.2e}" for value in checksums)
-        return str(fingerprints[key])
+        self.base_key = hash_value({**describe_features(encoder, encode, clips, window), **settings})
 
     def plan(self, pixels: bool = False) -> ClipPlan:
         """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points.
 
         An encoder that a derived model has changed is not cached: it may learn, and its weights do not identify it.
         """
-        return self.clips if is_changed(self.encoder) else replace(self.clips, features=self, pixels=pixels)
+        if is_changed(self.encoder):
+            return self.clips
+        return replace(self.clips, features=self, pixels=pixels)
 
     def __str__(self) -> str:
         return f"the encoder's features are computed when first needed, then read from {self.cache.root}"
@@ -145,13 +105,14 @@ class CachedFeatures:
         Raises:
             DataError: the video cannot be read. CacheError: the cache cannot be written to.
         """
-        if self.every:
+        is_subsampled = bool(self.every)
+        if is_subsampled:
             subsampled_clip = _Window(indices[:: self.every], real[:: self.every])
             return {"features": self._read_entries(case, [subsampled_clip])["features"]}
         is_video_encoder = self.window > 1
         if is_video_encoder:
-            windows = map(_Window, indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
-            return self._read_entries(case, list(windows))
+            rows = zip(indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
+            return self._read_entries(case, [_Window(*row) for row in rows])
         if self._is_sparsely_sampled(case, indices):
             return self._read_entries(case, [_Window(indices, real)])
         return self._read_from_blocks(case, indices, real)
@@ -161,10 +122,12 @@ class CachedFeatures:
 
         Most frames of such a video may never be needed, so encoding whole blocks would be wasteful.
         """
+        # With this blending, each frame is predicted from a clip of its own that is centred on it.
         has_clip_for_every_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
         if has_clip_for_every_frame:
             return False
-        return len(indices) == 1 or indices[0] in list_spread_starts(case.frames, self.clips.config)
+        is_single_frame = len(indices) == 1
+        return is_single_frame or indices[0] in list_spread_starts(case.frames, self.clips.config)
 
     def _read_from_blocks(self, case: Case, indices: Array, real: Array) -> Sample:
         """Read the fixed blocks of strided frames that cover a clip, and pick the clip's frames from them."""
@@ -191,24 +154,25 @@ class CachedFeatures:
     def read_augmented(self, sample: Sample) -> Sample:
         """Return ``features`` of an augmented sample, cached by a hash of its pixels; see ``augment.variants``."""
         video = sample["video"]
-        key = hash_value([self.settings, self.every, video.numpy()])
+        key = hash_value([self.base_key, self.every, video.numpy()])
         entry = self.cache.find(key)
         if entry is None:
-            video = video if video.is_floating_point() else normalise(video, self.clips.spec)
-            encoder_input = {"video": video[:: self.every or 1], "frame_real": sample["frame_real"]}
+            is_normalised = video.is_floating_point()  # otherwise it is still uint8
+            if not is_normalised:
+                video = normalise(video, self.clips.spec)
+            frame_step = self.every or 1
+            encoder_input = {"video": video[::frame_step], "frame_real": sample["frame_real"]}
             with time_cache_filling():
-                entry = self.cache.get(key, lambda folder: self._compute(encoder_input, folder))
-        return {"features": load((entry.folder / "features.safetensors").read_bytes())["features"].float()}
+                entry = self.cache.get(key, lambda folder: self._encode_and_save(encoder_input, folder))
+        return {"features": _load_tensors(entry)["features"].float()}
 
     def _read_entries(self, case: Case, windows: list[_Window]) -> Sample:
         """Return the concatenated features of several windows."""
         source = case.streams["video"]
-        # Test-time normalisation may have replaced the video by a normalised copy, possibly with a file for each frame.
-        is_rewritten = isinstance(self.clips.adaptation, Adaptation) and bool(self.clips.adaptation.streams)
         # A folder of frames may have thousands of files, so only those of each entry are hashed.
-        has_file_per_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
+        has_file_per_frame = self._has_file_per_frame(case)
         video_hashes = [] if has_file_per_frame else self.cache.file_hashes(source.paths)
-        video_key = hash_value([self.settings, source, video_hashes, find_crop(case, self.clips.config)])
+        video_key = hash_value([self.base_key, source, video_hashes, find_crop(case, self.clips.config)])
         entries = []
         for indices, real in windows:
             frame_paths = [source.paths[frame] for frame in indices] if has_file_per_frame else []
@@ -218,6 +182,15 @@ class CachedFeatures:
         frame_real = torch.cat([entry["frame_real"] for entry in entries])
         return {"features": features.float(), "frame_real": frame_real}
 
+    def _has_file_per_frame(self, case: Case) -> bool:
+        """Whether the video is a folder of frames, or test-time normalisation has replaced it by such a copy."""
+        source = case.streams["video"]
+        if source.reader == "frames":
+            return True
+        adaptation = self.clips.adaptation
+        is_normalised_copy = isinstance(adaptation, Adaptation) and bool(adaptation.streams)
+        return is_normalised_copy and len(source.paths) == case.frames
+
     def _read_entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
         """Return the tensors that are cached under a key; on a cache miss, decode and encode the frames first."""
         entry = self.cache.find(key)
@@ -225,11 +198,10 @@ class CachedFeatures:
             with time_cache_filling():
                 # Bypass the cache of decoded frames: once they are encoded, they are not needed again.
                 sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)
-                entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
-        tensors: Sample = load((entry.folder / "features.safetensors").read_bytes())
-        return tensors
+                entry = self.cache.get(key, lambda folder: self._encode_and_save(sample, folder))
+        return _load_tensors(entry)
 
-    def _compute(self, sample: Sample, folder: Path) -> dict[str, Any]:
+    def _encode_and_save(self, sample: Sample, folder: Path) -> dict[str, Any]:
         """Write the features of a sample into a folder.
 
         Raises:
@@ -238,9 +210,10 @@ class CachedFeatures:
         real = sample["frame_real"]
         unrounded = self._run_encoder(sample["video"]) if real.any() else self._make_zero_features(sample["video"])
         features = unrounded.to(getattr(torch, self.dtype)).contiguous()
-        if features.isinf().any() and unrounded.isfinite().all():
+        has_overflowed = features.isinf().any() and unrounded.isfinite().all()
+        if has_overflowed:
             raise ConfigError("This encoder's features are too large for float16. Set model.cache=float32.")
-        (folder / "features.safetensors").write_bytes(save({"features": features, "frame_real": real.contiguous()}))
+        (folder / _FEATURES_FILE).write_bytes(save({"features": features, "frame_real": real.contiguous()}))
         return {}
 
     def _run_encoder(self, video: Tensor) -> Tensor:
@@ -254,20 +227,7 @@ class CachedFeatures:
         return torch.zeros_like(self._run_encoder(video))
 
 
-def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
-    """Whether a function is not medvid's, so that an edit may give other features for the same weights."""
-    package = str(getattr(encode, "__module__", "")).partition(".")[0]
-    return package.replace("_", "-") not in PACKAGES
-
-
-def _get_weights_hash(encoder: nn.Module) -> str:
-    """Return the hash of an encoder's weights. It is kept as its attribute ``weights_hash`` until others are loaded."""
-    state = vars(encoder)
-    if "weights_hash" not in state:
-        encoder.register_load_state_dict_post_hook(_forget_hash)  # type: ignore[no-untyped-call]
-    state["weights_hash"] = state.get("weights_hash") or hash_weights(encoder)
-    return str(state["weights_hash"])
-
-
-def _forget_hash(encoder: nn.Module, _: object) -> None:
-    vars(encoder)["weights_hash"] = ""
+def _load_tensors(entry: Entry) -> Sample:
+    """Return ``features`` and ``frame_real`` of a cache entry."""
+    tensors: Sample = load((entry.folder / _FEATURES_FILE).read_bytes())
+    return tensors

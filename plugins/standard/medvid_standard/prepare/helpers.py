@@ -22,12 +22,16 @@ from medvid.system.workers import HostResources
 from medvid_core.data.cases import Case
 from medvid_core.io.json import parse_json
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import prepare_case
+from medvid_standard.prepare.runner import prepare_case
 
 if TYPE_CHECKING:
     from medvid_standard.prepare.staged import Staged
 
 MAX_HELPERS = 7
+
+_START_ERRORS = (OSError, pickle.PicklingError, AttributeError, TypeError)
+"""Why helpers may fail to start. OSError: the disk is full, or there is no memory left. The others: the job cannot be
+pickled, as when a stage was defined inside a function."""
 
 
 def count_affordable_helpers() -> int:
@@ -48,28 +52,19 @@ def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, num_help
     the caller, who runs into the same error. So it does not matter if they cannot be started.
 
     Yields:
-        Id of each case that they prepared → the seconds it took; filled at the end.
+        A dictionary that stays empty until the ``with`` block ends. It then maps the id of each case that the helpers
+        prepared to the seconds that it took.
     """
     seconds_by_case: dict[str, float] = {}
     processes: list[subprocess.Popen[bytes]] = []
     folder: Path | None = None
     cleanup = ExitStack()
-    # Without helpers, the caller does all the work. OSError: the disk is full, or there is no memory left. The other
-    # errors: the job cannot be pickled, as when a stage was defined inside a function.
-    with suppress(OSError, pickle.PicklingError, AttributeError, TypeError):
+    with suppress(*_START_ERRORS):  # the caller then works with fewer helpers, or none
         folder = cleanup.enter_context(open_private_folder(root))
         job_file = folder / "work"
         job_file.write_bytes(pickle.dumps(sys.path) + pickle.dumps((list(cases), preparation, root)))
         for number in range(1, num_helpers + 1):
-            processes.append(
-                subprocess.Popen(
-                    [sys.executable, "-P", "-c", _HELPER_SCRIPT, str(job_file), str(number), str(num_helpers + 1)],
-                    stdin=subprocess.PIPE,  # closed when this process ends, however it ends
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
-                    env={**os.environ, "OMP_NUM_THREADS": "1", "OPENCV_FOR_THREADS_NUM": "1"},
-                )
-            )
+            processes.append(_start_helper(job_file, number, num_processes=num_helpers + 1))
     try:
         yield seconds_by_case
     finally:
@@ -77,10 +72,29 @@ def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, num_help
             process.kill()
             process.communicate()
         if folder is not None:
-            for log in folder.glob("log*"):
-                lines = log.read_text("utf-8").splitlines(keepends=True)
-                seconds_by_case |= dict(parse_json(line) for line in lines if line.endswith("\n"))
+            seconds_by_case.update(_read_logs(folder))
         cleanup.close()
+
+
+def _start_helper(job_file: Path, number: int, num_processes: int) -> subprocess.Popen[bytes]:
+    """Start a process that calls `run_helper`. The main process has the number 0."""
+    return subprocess.Popen(
+        [sys.executable, "-P", "-c", _HELPER_SCRIPT, str(job_file), str(number), str(num_processes)],
+        stdin=subprocess.PIPE,  # closed when this process ends, however it ends
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        env={**os.environ, "OMP_NUM_THREADS": "1", "OPENCV_FOR_THREADS_NUM": "1"},
+    )
+
+
+def _read_logs(folder: Path) -> dict[str, float]:
+    """Return the seconds by case id from the helpers' logs, whose lines look like ``["case-7", 1.25]``."""
+    seconds_by_case: dict[str, float] = {}
+    for log in folder.glob("log*"):
+        lines = log.read_text("utf-8").splitlines(keepends=True)
+        complete_lines = [line for line in lines if line.endswith("\n")]  # a helper may be killed while it writes
+        seconds_by_case.update(parse_json(line) for line in complete_lines)
+    return seconds_by_case
 
 
 # The program of a helper. A thread ends it as soon as the parent's end of the standard input pipe closes.
@@ -89,11 +103,12 @@ import os, pickle, sys, threading
 pipe = os.dup(0)  # on Windows, a read that waits on standard input itself blocks the loading of libraries
 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 threading.Thread(target=lambda: (os.read(pipe, 1), os._exit(1)), daemon=True).start()
-with open(sys.argv[1], "rb") as work:
-    sys.path[:] = pickle.load(work)  # first: the rest is found there
+job_file, number, num_processes = sys.argv[1:]
+with open(job_file, "rb") as work:
+    sys.path[:] = pickle.load(work)  # first, because unpickling the job imports modules
     cases, preparation, root = pickle.load(work)
 from medvid_standard.prepare.helpers import run_helper
-run_helper(cases, preparation, root, int(sys.argv[2]), int(sys.argv[3]), sys.argv[1])
+run_helper(cases, preparation, root, int(number), int(num_processes), job_file)
 """
 
 

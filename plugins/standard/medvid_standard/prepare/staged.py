@@ -30,13 +30,11 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_standard.prepare.cache import Cache, EntryBusyError
 from medvid_standard.prepare.edits import add_result_hashes, is_editable_preprocessor
 from medvid_standard.prepare.helpers import count_affordable_helpers, run_helpers
-from medvid_standard.prepare.stages import (
-    PreparedCase,
-    Stage,
-    prepare_case,
-    resolve_stage_settings,
-    select_needed_stages,
-)
+from medvid_standard.prepare.runner import PreparedCase, prepare_case
+from medvid_standard.prepare.stages import Stage, resolve_stage_settings, select_needed_stages
+
+_CaseResult = PreparedCase | str
+"""A prepared case, or the reason why it is skipped."""
 
 _MIN_CASES_FOR_HELPERS = 16
 """The number of remaining cases from which it is worth starting helper processes, which takes seconds."""
@@ -51,7 +49,7 @@ class Staged:
         settings: its configuration, as plain data.
         version: version of the preprocessor and its output.
         stages: the stages that the model's streams need, in order.
-        keeps_refused: whether a case with an `Assessment.refusal` counts as prepared, although it lacks the streams.
+        keeps_refused: whether a case that a stage has rejected counts as prepared, although it lacks the streams.
         advice: what to do if no case can be prepared.
     """
 
@@ -77,6 +75,7 @@ class Staged:
 
     @cached_property
     def _with_result_hashes(self) -> Staged:
+        """A copy whose cache keys also cover what each stage computes for a small synthetic video."""
         return replace(self, stages=add_result_hashes(self.stages))
 
     def prepare(self, cases: Sequence[Case], cache: str, accelerator: Accelerator, progress: Progress) -> PreparedCases:
@@ -86,25 +85,26 @@ class Staged:
             Exception: whatever else a stage raises, with a note of the case.
         """
         root = find_cache_root(cache)
-        require_shared(accelerator, root, "cache=DIR, or --cache DIR")
+        require_shared(accelerator, root, option="cache=DIR, or --cache DIR")
         Cache(root).remove_abandoned()
-        group = create_waiting_group(accelerator.num_processes)
+        process_group = create_waiting_group(accelerator.num_processes)
         shard = cases[accelerator.process_index :: accelerator.num_processes]
-        preparation = self
-        # The code of a user's plugin may have been edited without a new version, so its cache keys must also reflect
-        # what the stages compute (see `add_result_hashes`). That is skipped if the only case is the synthetic probe.
-        if is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in shard):
-            preparation = self._with_result_hashes
+        preparation = self._with_result_hashes if self._needs_result_hashes(shard) else self
         # Building a network consumes random numbers, and later results must not depend on the state of the cache.
         with progress, torch.random.fork_rng(devices=[]):
             may_start_helpers = accelerator.num_processes == 1 and accelerator.device.type == "cpu"
-            shard_results = _prepare_shard(shard, preparation, root, accelerator.device, progress, may_start_helpers)
-        results = gather_results(shard_results, accelerator.num_processes, group)
+            shard_results = _ShardRun(shard, preparation, root, accelerator.device, progress, may_start_helpers).run()
+        results = gather_results(shard_results, accelerator.num_processes, process_group)
         return self._collect_results(cases, results, root)
 
-    def _collect_results(
-        self, cases: Sequence[Case], results: Mapping[str, PreparedCase | str], root: Path
-    ) -> PreparedCases:
+    def _needs_result_hashes(self, cases: Sequence[Case]) -> bool:
+        """Whether the stages belong to a user's plugin, whose code may have been edited without a new version.
+
+        The hashes are not needed if the only case is itself the synthetic video with which plugins are probed.
+        """
+        return is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in cases)
+
+    def _collect_results(self, cases: Sequence[Case], results: Mapping[str, _CaseResult], root: Path) -> PreparedCases:
         """Separate prepared from skipped cases, and summarise them for the run's record. DataError: all are skipped."""
         prepared: dict[str, PreparedCase] = {}
         skipped: dict[str, str] = {}
@@ -149,54 +149,80 @@ def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence
     return Staged(name=name, settings=dataclasses.asdict(config), version=f"{name} {version}", stages=needed_stages)
 
 
-def _prepare_shard(
-    cases: Sequence[Case],
-    preparation: Staged,
-    root: Path,
-    device: torch.device,
-    progress: Progress,
-    may_start_helpers: bool,
-) -> dict[str, PreparedCase | str]:
-    """Prepare cases; return each one's result, or the reason why it is skipped.
+class _ShardRun:
+    """Prepares the cases of one process, while other processes may be filling the same cache.
 
-    Cases that another process is preparing are deferred, so that all processes share the work. With
-    ``may_start_helpers``, helper processes are started at the first cache miss, if many cases remain.
+    With ``may_start_helpers``, helper processes are started at the first cache miss, if many cases remain.
     """
-    non_blocking_cache = Cache(root, wait=False)
-    blocking_cache = Cache(root)
-    results: dict[str, PreparedCase | str] = {}
-    pending_cases = list(cases)
-    must_wait = False
-    helper_seconds: dict[str, float] = {}
-    with ExitStack() as helpers:
-        while pending_cases:
-            busy_cases = []
-            for case in progress.track(pending_cases, "waiting for another process" if must_wait else "preparing"):
-                cache = blocking_cache if must_wait else non_blocking_cache
-                try:
-                    result = _try_prepare_case(case, preparation, cache, device)
-                except EntryBusyError:
-                    busy_cases.append(case)
-                    continue
-                results[case.case_id] = result
-                must_wait = False  # wait for one case only, then check the others again
-                was_computed = isinstance(result, PreparedCase) and result.computed
-                has_many_cases_left = len(cases) - len(results) >= _MIN_CASES_FOR_HELPERS
-                if may_start_helpers and was_computed and has_many_cases_left:
-                    num_helpers = count_affordable_helpers()
-                    helper_seconds = helpers.enter_context(run_helpers(cases, preparation, root, num_helpers))
-                    may_start_helpers = False
-            must_wait = len(busy_cases) == len(pending_cases)  # this pass made no progress
-            pending_cases = busy_cases
-    # This process found the helpers' results in the cache, but they count as computed in this run.
-    for case_id, seconds in helper_seconds.items():
-        result = results[case_id]
-        if isinstance(result, PreparedCase):
-            results[case_id] = replace(result, computed=1, seconds=seconds)
-    return results
+
+    def __init__(
+        self,
+        cases: Sequence[Case],
+        preparation: Staged,
+        root: Path,
+        device: torch.device,
+        progress: Progress,
+        may_start_helpers: bool,
+    ) -> None:
+        self.cases = cases
+        self.preparation = preparation
+        self.root = root
+        self.device = device
+        self.progress = progress
+        self.may_start_helpers = may_start_helpers
+        self.results: dict[str, _CaseResult] = {}
+        self.running_helpers = ExitStack()
+        self.helper_seconds: dict[str, float] = {}  # by case id; `run_helpers` fills it when the helpers are stopped
+
+    def run(self) -> dict[str, _CaseResult]:
+        """Return the result of each case, by its id.
+
+        Each pass defers the cases that another process is busy with. If a pass has deferred all its cases, there is no
+        other work left, so the next pass waits for its first case.
+        """
+        pending_cases = list(self.cases)
+        all_were_busy = False
+        with self.running_helpers:
+            while pending_cases:
+                busy_cases = self._run_pass(pending_cases, waits_for_first=all_were_busy)
+                all_were_busy = len(busy_cases) == len(pending_cases)
+                pending_cases = busy_cases
+        self._count_helper_results_as_computed()
+        return self.results
+
+    def _run_pass(self, cases: Sequence[Case], waits_for_first: bool) -> list[Case]:
+        """Try each case once; return those that another process is busy with."""
+        busy_cases = []
+        title = "waiting for another process" if waits_for_first else "preparing"
+        for position, case in enumerate(self.progress.track(cases, title)):
+            cache = Cache(self.root, wait=waits_for_first and position == 0)
+            try:
+                result = _try_prepare_case(case, self.preparation, cache, self.device)
+            except EntryBusyError:
+                busy_cases.append(case)
+                continue
+            self.results[case.case_id] = result
+            was_cache_miss = isinstance(result, PreparedCase) and result.computed > 0
+            if was_cache_miss:
+                self._start_helpers_if_worthwhile()
+        return busy_cases
+
+    def _start_helpers_if_worthwhile(self) -> None:
+        num_cases_left = len(self.cases) - len(self.results)
+        if self.may_start_helpers and num_cases_left >= _MIN_CASES_FOR_HELPERS:
+            helpers = run_helpers(self.cases, self.preparation, self.root, count_affordable_helpers())
+            self.helper_seconds = self.running_helpers.enter_context(helpers)
+            self.may_start_helpers = False  # they are started only once
+
+    def _count_helper_results_as_computed(self) -> None:
+        """This process found the helpers' results in the cache, but they count as computed in this run."""
+        for case_id, seconds in self.helper_seconds.items():
+            result = self.results[case_id]
+            if isinstance(result, PreparedCase):
+                self.results[case_id] = replace(result, computed=1, seconds=seconds)
 
 
-def _try_prepare_case(case: Case, preparation: Staged, cache: Cache, device: torch.device) -> PreparedCase | str:
+def _try_prepare_case(case: Case, preparation: Staged, cache: Cache, device: torch.device) -> _CaseResult:
     """Prepare one case, or return why that is impossible; errors not caused by this video are raised."""
     try:
         prepared = prepare_case(case, preparation.stages, cache, device, preparation.version)

@@ -16,7 +16,8 @@ from medvid_core import Case, ConfigError, OutputSpec, Source
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_standard.metrics.ejection_fraction import QUANTITIES
-from medvid_standard.phantoms.echo import EchoPhantomConfig, render_case, sample_echo_case
+from medvid_standard.phantoms.echo import EchoPhantomConfig, sample_echo_case
+from medvid_standard.phantoms.echo_scene import render_case
 
 LV = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 NAMES = ("ejection-fraction", "ejection-fraction-area-length")

@@ -10,16 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid_core.errors import ConfigError
-from medvid_standard.phantoms import cache, echo
-from medvid_standard.phantoms.echo import (
-    CLASSES,
-    VENDORS,
-    EchoPhantomConfig,
-    render_case,
-    render_masks,
-    render_video,
-    sample_echo_case,
-)
+from medvid_standard.phantoms import cache, echo_scene
+from medvid_standard.phantoms.echo import CLASSES, VENDORS, EchoPhantomConfig, sample_echo_case
+from medvid_standard.phantoms.echo_scene import render_case, render_masks, render_video
 from medvid_standard.phantoms.heart import valve_opening, volume_curve
 
 CONFIG = EchoPhantomConfig()
@@ -65,7 +58,7 @@ def test_cases_seeds_and_frames_differ():
 
 def test_the_length_of_the_chunks_does_not_change_the_masks(monkeypatch):
     mask = masks_of(SOME[0])
-    monkeypatch.setattr(echo, "_CHUNK_SAMPLES", 1)
+    monkeypatch.setattr(echo_scene, "_CHUNK_SAMPLES", 1)
     np.testing.assert_array_equal(mask, masks_of(SOME[0]))
 
 
@@ -168,8 +161,8 @@ def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):
         assert not video[:, ~inside].any()
         assert not mask[:, ~inside].any()
         assert 0.25 < inside.mean() < 0.8
-        scene = echo._Scene(case, np.random.default_rng(0))
-        x, y = scene.to_heart(*scene.pixels, slice(None))
+        scene = echo_scene.make_scene(case)
+        x, y = scene.to_heart(scene.pixel_x, scene.pixel_z, slice(None))
         assert (mask > 0).sum() > 0.95 * (case.ventricle.mask(x, y, scene.activation) > 0).sum()
 
 

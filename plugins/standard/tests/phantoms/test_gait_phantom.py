@@ -17,16 +17,11 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import ClipSpec
 from medvid_core.tasks import has_target
 from medvid_standard.datasets.layouts.gait_phantom import index, read_gait
-from medvid_standard.phantoms import gait, walker
-from medvid_standard.phantoms.gait import (
-    CLASSES,
-    GaitPhantomConfig,
-    compute_body_joints,
-    compute_ground_truth,
-    render,
-    sample_patient_walks,
-)
-from medvid_standard.phantoms.walker import STANCE, GaitStyle, joints
+from medvid_standard.phantoms import gait_curves, gait_scene, walker
+from medvid_standard.phantoms.gait import CLASSES, GaitPhantomConfig, sample_patient_walks
+from medvid_standard.phantoms.gait_curves import STANCE
+from medvid_standard.phantoms.gait_scene import compute_body_joints, compute_ground_truth, render
+from medvid_standard.phantoms.walker import GaitStyle, joints
 
 PHASE = np.arange(400) / 200
 SMALL = (48, 72)
@@ -83,7 +78,7 @@ def test_joint_angles_keep_near_the_normative_curves():
     """Hip and knee of natural cadence (Winter 1991): mean difference, range, and the knee bent most in early swing."""
     found = joints(PHASE, GaitStyle())
     hip, knee = flexion_deg(found, "right")
-    wanted_hip, wanted_knee, _ = walker.leg_angles(PHASE)
+    wanted_hip, wanted_knee, _ = gait_curves.leg_angles(PHASE)
     assert np.abs(hip - wanted_hip).mean() < 4
     assert np.abs(knee - wanted_knee).mean() < 8
     assert np.ptp(hip) == pytest.approx(40, abs=6)
@@ -102,7 +97,8 @@ def test_the_body_goes_on_without_jumps_and_its_bones_keep_their_length():
     for name, place in found.items():
         assert np.abs(np.diff(place, axis=0)).max() < 0.03, name
     for start, end, length in (
-        ("hip", "knee", walker.THIGH), ("knee", "ankle", walker.SHANK), ("elbow", "wrist", walker.FOREARM),
+        ("hip", "knee", gait_curves.THIGH), ("knee", "ankle", gait_curves.SHANK),
+        ("elbow", "wrist", walker.FOREARM),
     ):  # fmt: skip
         bone = np.hypot(*(found[f"right_{end}"] - found[f"right_{start}"]).T)
         assert bone == pytest.approx(np.full(400, length), rel=0.03)
@@ -121,7 +117,7 @@ def test_arms_swing_against_the_legs():
 
 def test_a_planted_foot_does_not_slide_in_the_picture():
     for walk in walks(6, videos_per_patient=(1, 1)):
-        found = gait.compute_image_joints(walk, walk.patient)
+        found = gait_scene.compute_image_joints(walk, walk.patient)
         for side, late in (("right", 0.0), ("left", 0.5)):
             phase = np.array(walk.patient.phase) - late
             for stride in np.unique(np.floor(phase)):
@@ -136,8 +132,8 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
     walk = replace(one(assistants=1.0), noise=0.0)
     real = compute_ground_truth(walk)
     video = render(walk).astype(float)
-    scene = gait._WalkScene(walk)
-    scene.figures, scene.joints, scene.grounds = scene.figures[:1], scene.joints[:1], scene.grounds[:1]
+    scene = gait_scene._WalkScene(walk)
+    scene.actors = scene.actors[:1]
     for frame in (0, 29, 59):
         # all but the lamps, and the shadow, which is below the shoes' upper edge
         without = scene.draw(frame).astype(float)
@@ -177,7 +173,7 @@ def test_assistants_are_taller_and_keep_pace_or_stand():
     made = walks(30, assistants=1.0)
     assert {walk.assistant.stands for walk in made} == {True, False}
     for walk in made:
-        helper, patient = (gait.compute_image_joints(walk, person) for person in (walk.assistant, walk.patient))
+        helper, patient = (gait_scene.compute_image_joints(walk, person) for person in (walk.assistant, walk.patient))
         assert np.ptp(helper["crown"][:, 1]) < 0.05 * walk.size[0]
         assert helper["crown"][:, 1].mean() < patient["crown"][:, 1].mean()
         apart = helper["hips"][:, 0] - patient["hips"][:, 0]
@@ -196,9 +192,9 @@ def test_frames_are_drawn_one_by_one_and_kept(size, monkeypatch):
     assert whole.shape == (20, *size, 3)
     assert whole.dtype == np.uint8
     np.testing.assert_array_equal(render(walk, [7, 0, 7]), whole[[7, 0, 7]])
-    np.testing.assert_array_equal(gait._WalkScene(walk).draw(7), whole[7])
+    np.testing.assert_array_equal(gait_scene._WalkScene(walk).draw(7), whole[7])
     render(walk, [3])[:] = 0  # the caller's copy
-    monkeypatch.delattr(gait._WalkScene, "draw")
+    monkeypatch.delattr(gait_scene._WalkScene, "draw")
     np.testing.assert_array_equal(render(walk, [3]), whole[[3]])
 
 
@@ -206,7 +202,7 @@ def test_people_and_rooms_differ_between_patients_and_rooms_are_shared_by_videos
     config = GaitPhantomConfig(videos_per_patient=(2, 2), assistants=0.0)
     (first, again), (other, _) = (sample_patient_walks(config, number) for number in (0, 1))
     assert first.patient.looks == again.patient.looks != other.patient.looks
-    rooms = [gait._WalkScene(walk).room for walk in (first, again, other)]
+    rooms = [gait_scene._WalkScene(walk).room for walk in (first, again, other)]
     np.testing.assert_array_equal(rooms[0], rooms[1])
     assert np.abs(rooms[0] - rooms[2]).mean() > 0.02
     assert first.patient.phase != again.patient.phase
@@ -253,7 +249,7 @@ def test_a_case_is_a_pure_function_of_the_configuration():
     )  # whatever else is drawn
     assert first != index(None, GaitPhantomConfig(patients=3, size=SMALL, seed=1)).cases
     walk = first[0].streams["video"].options
-    np.testing.assert_array_equal(gait._WalkScene(walk).draw(3), gait._WalkScene(walk).draw(3))
+    np.testing.assert_array_equal(gait_scene._WalkScene(walk).draw(3), gait_scene._WalkScene(walk).draw(3))
 
 
 # The laboratory
@@ -277,7 +273,7 @@ def test_in_the_laboratory_the_arms_move_with_the_trunk_alone():
 
 def test_the_laboratory_has_a_plain_backdrop_and_the_same_walkers():
     there, here = one(setting="laboratory", assistants=0.0), one(assistants=0.0)
-    assert len(np.unique(gait._WalkScene(there).room.reshape(-1, 3), axis=0)) == 1
+    assert len(np.unique(gait_scene._WalkScene(there).room.reshape(-1, 3), axis=0)) == 1
     assert replace(there, setting="room", patient=here.patient) == here
     assert there.patient.phase == here.patient.phase
 

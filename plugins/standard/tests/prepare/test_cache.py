@@ -18,14 +18,8 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CacheError, DataError
 from medvid_standard.prepare.cache import Cache, EntryBusyError
-from medvid_standard.prepare.stages import (
-    Made,
-    Stage,
-    describe_content,
-    prepare_case,
-    resolve_stage_settings,
-    select_needed_stages,
-)
+from medvid_standard.prepare.runner import describe_content, prepare_case
+from medvid_standard.prepare.stages import Made, Stage, resolve_stage_settings, select_needed_stages
 
 CPU = torch.device("cpu")
 

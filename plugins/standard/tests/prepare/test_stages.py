@@ -9,7 +9,8 @@ import torch
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import ConfigError
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import Made, Stage, Work, prepare_case, resolve_stage_settings, select_needed_stages
+from medvid_standard.prepare.runner import prepare_case
+from medvid_standard.prepare.stages import Made, Stage, Work, resolve_stage_settings, select_needed_stages
 
 
 def draw(source: Source, frames) -> np.ndarray:

@@ -8,16 +8,8 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Point, Source, drop_masks
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import reject_folder
-from medvid_standard.phantoms.echo import (
-    CLASSES,
-    LANDMARKS,
-    EchoCase,
-    EchoPhantomConfig,
-    render_masks,
-    render_video,
-    sample_echo_case,
-)
-from medvid_standard.phantoms.echo import landmarks as echo_landmarks
+from medvid_standard.phantoms.echo import CLASSES, LANDMARKS, EchoCase, EchoPhantomConfig, sample_echo_case
+from medvid_standard.phantoms.echo_scene import compute_landmarks, render_masks, render_video
 from medvid_standard.phantoms.segments import CLASSES as SEGMENT_CLASSES
 from medvid_standard.phantoms.segments import SegmentPhantomConfig
 
@@ -63,7 +55,7 @@ def landmarks(root: Path | None, config: EchoPhantomConfig) -> Index:
 
 
 def _list_landmarks(case: Case) -> list[tuple[Point, ...]]:
-    return [tuple((x, y) for x, y in frame) for frame in echo_landmarks(case.streams["video"].options).tolist()]
+    return [tuple((x, y) for x, y in frame) for frame in compute_landmarks(case.streams["video"].options).tolist()]
 
 
 def _make_case(echo: EchoCase, num_classes: int) -> Case:

@@ -7,15 +7,8 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import reject_folder
-from medvid_standard.phantoms.gait import (
-    CLASSES,
-    FPS,
-    GaitPhantomConfig,
-    Walk,
-    compute_joint_stream,
-    render,
-    sample_patient_walks,
-)
+from medvid_standard.phantoms.gait import CLASSES, FPS, GaitPhantomConfig, Walk, sample_patient_walks
+from medvid_standard.phantoms.gait_scene import compute_joint_stream, render
 
 
 def index(root: Path | None, config: GaitPhantomConfig) -> Index:

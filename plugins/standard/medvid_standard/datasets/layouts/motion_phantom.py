@@ -26,9 +26,9 @@ from medvid_core.data.cases import Case, Index, Source
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import reject_folder
 from medvid_standard.phantoms import rhythm as rhythms
+from medvid_standard.phantoms.anatomy import Anatomy
 from medvid_standard.phantoms.motion import (
     EJECTION_LIMITS,
-    Anatomy,
     MotionPhantomConfig,
     Recording,
     frame_times,
