@@ -160,7 +160,7 @@ class GradeMapping(ClassMapping):
         lines = list(super().describe_differences())
         if lines:
             yield from lines
-            yield f"grades are cut as {' | '.join(self.output.classes)}"
+            yield f"The grades are cut as {' | '.join(self.output.classes)}."
 
 
 class LabelMapping(OutputMapping):
