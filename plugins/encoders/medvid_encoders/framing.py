@@ -1,7 +1,14 @@
-"""Each encoder's published preprocessing: crops and resizes with the same library and rounding, on 8-bit frames."""
+"""Each encoder's published preprocessing: crops and resizes with the same library and rounding, on 8-bit frames.
 
-import functools
-from collections.abc import Iterable, Sequence
+A *framing* is the callable with which the data loader reads the frames of one clip. `VideoFraming` has three steps:
+
+1. Black out everything outside the ultrasound sector, if the encoder's authors did so.
+2. Crop the frames to the ultrasound fan, if the setting ``clip.fan_crop`` asks for that.
+3. Crop and resize them as the encoder's authors did (`crop_and_resize`).
+
+Frames are RGB, uint8 [T,H,W,3]. A size is (height, width), and a `Box` is (top, left, height, width), in pixels.
+"""
+
 from dataclasses import dataclass, replace
 
 import cv2
@@ -12,21 +19,18 @@ from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case, Source
+from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images, split_into_chunks
 from medvid_core.data.transforms import resize_frames
-from medvid_core.errors import ConfigError, DataError
+from medvid_core.errors import ConfigError
 from medvid_encoders.catalogue import Design
 from medvid_encoders.config import ProbeConfig
+from medvid_encoders.sector import find_video_sector
 from medvid_encoders.studies import PREVIEW_SIZE, Study
 from medvid_standard.formats.series import is_dicom
 
 Size = tuple[int, int]
 
-_SECTOR_CHUNK_FRAMES = 32
-"""Number of frames decoded at a time while looking for the sector."""
-_BLINKING_MARK_PIXELS = 20
-"""Some ultrasound machines show a blinking mark within a square of this side in the top left corner."""
 _ZOOM_BORDER = 0.1
 """The fraction of the central square that EchoPrime cuts off on each side."""
 
@@ -36,28 +40,43 @@ class VideoFraming:
     """Reads the frames of a clip and preprocesses them for an encoder; see `medvid_core.data.loader.Framing`."""
 
     design: Design
-    by_frame = True
+    by_frame = True  # a frame comes out the same in every clip, so the loader may cache single frames
 
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
-        """Return RGB frames, uint8 [T,H,W,3]; the padding mask ``real``, unchanged; and their box in the source."""
+        """Read one clip.
+
+        Args:
+            case: the video.
+            indices: the clip's frames in that video [T].
+            real: bool [T], False for frames that are padding.
+            clip: the clip settings.
+
+        Returns:
+            The frames, ``real`` unchanged, and the box of the original frame that they show.
+        """
         source = case.streams["video"]
-        has_sector = self.design.sector and is_dicom(source)
-        files = tuple(map(FileVersion.of, source.paths)) if has_sector else ()
+        masks_sector = self.design.sector and is_dicom(source)
+        file_versions = tuple(map(FileVersion.of, source.paths)) if masks_sector else ()
         chunks = []
         for chunk_indices in split_into_chunks(source, indices.tolist()):
             images = read_images(source, chunk_indices)
-            if has_sector:
-                images = images * _find_video_sector(source, case.frames, files)[..., None]
-            fan_box = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
+            if masks_sector:
+                images = images * find_video_sector(source, case.frames, file_versions)[..., None]
+            whole_frame = Box(0, 0, *images.shape[1:3])
+            fan_box = find_crop(case, clip) or whole_frame
             images, box_in_fan = crop_and_resize(_crop(images, fan_box), clip.size, self.design)
             chunks.append(images)
+        # All chunks have the same boxes, so those of the last one serve.
         source_box = box_in_fan._replace(top=fan_box.top + box_in_fan.top, left=fan_box.left + box_in_fan.left)
         return np.concatenate(chunks), real, source_box
 
 
 @dataclass(frozen=True)
 class StudyFraming:
-    """Reads each clip of a study from its own video. Frames of missing views are marked as padding."""
+    """Reads a multi-view study, which is one virtual video with a *slot* of frames for each clip of each view.
+
+    Each slot is read from its own video. The slots of missing views stay black, and are marked as padding.
+    """
 
     framing: VideoFraming
     config: ProbeConfig
@@ -74,7 +93,9 @@ class StudyFraming:
         for slot, in_slot, video_indices in study.locate_frames(indices):
             source = replace(slot.source, as_recorded=not clip.black_out)
             video = replace(case, frames=slot.length, streams={"video": source})
-            images[in_slot], is_present[in_slot], _ = self.framing(video, video_indices, real[in_slot], clip)
+            slot_images, slot_real, _box = self.framing(video, video_indices, real[in_slot], clip)
+            images[in_slot] = slot_images
+            is_present[in_slot] = slot_real
         return images, is_present, Box(0, 0, PREVIEW_SIZE, PREVIEW_SIZE)
 
     def _require_matching_study(self, case: Case, clip: ClipConfig) -> Study:
@@ -96,10 +117,13 @@ class StudyFraming:
         return study
 
 
-def of_probe(config: ProbeConfig) -> VideoFraming | StudyFraming:
+def build_probe_framing(config: ProbeConfig) -> VideoFraming | StudyFraming:
     """Return the frame reader of a probe; see `ModelSpec.framing`."""
-    design = config.design if config.crop == "published" else replace(config.design, resize="whole", sector=False)
-    return StudyFraming(VideoFraming(design), config) if config.views else VideoFraming(design)
+    design = config.design
+    if config.crop != "published":
+        design = replace(design, resize="whole", sector=False)
+    framing = VideoFraming(design)
+    return StudyFraming(framing, config) if config.views else framing
 
 
 def crop_and_resize(images: Array, size: Size, design: Design, crop_position: float = 0.5) -> tuple[Array, Box]:
@@ -131,26 +155,36 @@ def crop_and_resize(images: Array, size: Size, design: Design, crop_position: fl
 def _find_zoom_box(height: int, width: int) -> Box:
     """Return the central square of a frame, without its border."""
     side = min(height, width)
-    top = round((height - side) / 2)
-    left = round((width - side) / 2)
-    top += int(_ZOOM_BORDER * (height - 2 * top))
-    left += int(_ZOOM_BORDER * (width - 2 * left))
+    top = _compute_zoom_margin(height, side)
+    left = _compute_zoom_margin(width, side)
     return Box(top, left, height - 2 * top, width - 2 * left)
+
+
+def _compute_zoom_margin(length: int, square_side: int) -> int:
+    """Return the pixels to cut from each end of an axis: those outside the central square, and the square's border."""
+    outside_square = round((length - square_side) / 2)
+    remaining = length - 2 * outside_square
+    return outside_square + int(_ZOOM_BORDER * remaining)
 
 
 def _resize_then_crop(images: Array, size: Size, design: Design, crop_position: float) -> tuple[Array, Box]:
     """Resize frames to at least ``design.margin`` times ``size``, then crop them; see `crop_and_resize`."""
     height, width = images.shape[1:3]
-    rows = int(size[0] * design.margin)
-    columns = int(size[1] * design.margin)
+    crop_height, crop_width = size
+    min_height = int(crop_height * design.margin)
+    min_width = int(crop_width * design.margin)
+    resized_height = min_height
+    resized_width = min_width
     if design.resize == "short-side":  # lengthen one side until the aspect ratio is that of the source
-        rows, columns = max(rows, columns * height // width), max(columns, rows * width // height)
+        resized_height = max(min_height, min_width * height // width)
+        resized_width = max(min_width, min_height * width // height)
     interpolation = cv2.INTER_AREA if design.resize == "area" else cv2.INTER_LINEAR
-    resized = _resize(images, (rows, columns), interpolation)
-    top = round(crop_position * (rows - size[0]))
-    left = round(crop_position * (columns - size[1]))
-    crop = Box(top, left, *size)
-    return _crop(resized, crop), _scale_box(crop, height / rows, width / columns)
+    resized = _resize(images, (resized_height, resized_width), interpolation)
+    top = round(crop_position * (resized_height - crop_height))
+    left = round(crop_position * (resized_width - crop_width))
+    crop = Box(top, left, crop_height, crop_width)
+    crop_in_source = _scale_box(crop, row_scale=height / resized_height, column_scale=width / resized_width)
+    return _crop(resized, crop), crop_in_source
 
 
 def _scale_box(box: Box, row_scale: float, column_scale: float) -> Box:
@@ -160,57 +194,9 @@ def _scale_box(box: Box, row_scale: float, column_scale: float) -> Box:
 
 
 def _crop(images: Array, box: Box) -> Array:
-    return np.moveaxis(box.cut(np.moveaxis(images, 3, 1)), 1, 3)
+    channels_first = np.moveaxis(images, 3, 1)  # `Box.cut` slices the last two axes
+    return np.moveaxis(box.cut(channels_first), 1, 3)
 
 
 def _resize(images: Array, size: Size, interpolation: int) -> Array:
     return np.stack([cv2.resize(image, size[::-1], interpolation=interpolation) for image in images])
-
-
-@functools.lru_cache(maxsize=64)
-def _find_video_sector(source: Source, num_frames: int, files: tuple[FileVersion, ...]) -> Array:
-    """Return the ultrasound sector mask of a video, decoded in chunks. ``files`` serves only as part of the cache key.
-
-    Raises:
-        DataError: there is no sector, so that the encoder would get black frames.
-    """
-    chunks = (
-        read_images(source, range(first, min(first + _SECTOR_CHUNK_FRAMES, num_frames)))
-        for first in range(0, num_frames, _SECTOR_CHUNK_FRAMES)
-    )
-    mask = find_sector(image for chunk in chunks for image in chunk)
-    if not mask.any():
-        raise DataError("No ultrasound sector was found. Train with model.crop=whole.")
-    return mask
-
-
-def find_sector(images: Iterable[Array]) -> Array:
-    """Find the ultrasound sector as EchoPrime does: the convex hulls of wide bright areas that change.
-
-    Args:
-        images: all frames of a video, each RGB, uint8 [H,W,3].
-
-    Returns:
-        bool [H,W], true inside.
-    """
-    greys = (cv2.cvtColor(image, cv2.COLOR_RGB2GRAY) for image in images)
-    first = last = next(greys)
-    ever_bright = first > 0
-    for last in greys:
-        ever_bright |= last > 0
-    changed = first != last
-    changed[:_BLINKING_MARK_PIXELS, :_BLINKING_MARK_PIXELS] = False
-    kernel = np.ones((3, 3), np.uint8)
-    wide_regions = cv2.erode(ever_bright.astype(np.uint8), kernel, iterations=10)
-    moving = wide_regions * changed  # empty if a loop ends on its first frame
-    sector = cv2.dilate(moving if moving.any() else wide_regions, kernel, iterations=10)
-    for outline in _find_outlines(sector):
-        cv2.drawContours(sector, [cv2.convexHull(outline)], contourIdx=-1, color=(1,), thickness=3)
-    # Filling the outlines, unlike a flood fill from the corner, also works if the sector touches the border.
-    return cv2.drawContours(sector, _find_outlines(sector), contourIdx=-1, color=(1,), thickness=cv2.FILLED) > 0
-
-
-def _find_outlines(mask: Array) -> Sequence[Array]:
-    """Return the outer contours of the connected components of a mask, uint8 [H,W]."""
-    contours, _hierarchy = cv2.findContours(mask, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
-    return contours

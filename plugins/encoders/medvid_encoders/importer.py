@@ -1,10 +1,19 @@
-"""Strict loading of a published checkpoint into a model's encoder: either all of its weights are loaded, or none."""
+"""Strict loading of a checkpoint into a model's encoder: either all of its weights are loaded, or none.
 
-from contextlib import suppress
+A checkpoint is a published file, or another model of this plugin. The work is to find the encoder's tensors in it, and
+to rename them. One tensor of a published DINO checkpoint gets these names in turn::
+
+    teacher.backbone.norm.weight      in the file, beside a student network
+    norm.weight                       in the library's network (timm, transformers or torchvision)
+    network.norm.weight               in the `Encoder`, which wraps that network
+    encoder.network.norm.weight       in the model, which is an encoder and a head
+"""
+
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -16,6 +25,21 @@ from medvid_encoders.catalogue import GENERIC_TIMM_BACKBONE
 from medvid_encoders.weights import adapt_backbone
 from medvid_standard.layers import adopt_normalisation, match_backbone, recognise_backbone
 from medvid_standard.pretrained import Backbone
+
+_LAYOUT_ERRORS = (KeyError, RuntimeError, ValueError)
+"""What the conversion of keys raises if a checkpoint holds another architecture."""
+
+
+class Extracted(NamedTuple):
+    """The tensors that were taken from a checkpoint, under their new names, and why each other key was dropped."""
+
+    tensors: StateDict
+    dropped: dict[str, str]
+
+
+def recognise(given: Path) -> Backbone | None:
+    """Identify the weights of any timm network, by repository or file; see `ModelSpec.recognises`."""
+    return recognise_backbone(given, adapt_backbone)
 
 
 def import_encoder(state: StateDict, model: Any) -> ImportReport:
@@ -33,16 +57,15 @@ def import_encoder(state: StateDict, model: Any) -> ImportReport:
     )
     try:
         encoder_state, dropped = _extract_encoder_state(state, model)
-    except (KeyError, RuntimeError, ValueError) as error:
+    except _LAYOUT_ERRORS as error:
         raise mismatch_error from error
     encoder_state = _rename_adapted_layers(encoder_state, model_state)
     if not _mostly_matches(encoder_state, model_state):
         raise mismatch_error  # one sentence helps more than the list of hundreds of keys from `load_strictly`
-    report = load_strictly(
-        model, encoder_state, source=name, dead={}, fresh=("head.*", "*.lora_*"), hint=_suggest_detection()
-    )
+    may_be_missing = ("head.*", "*.lora_*")
+    report = load_strictly(model, encoder_state, source=name, dead={}, fresh=may_be_missing, hint=_suggest_detection())
     if model.encoder.design.backbone == GENERIC_TIMM_BACKBONE:
-        adopt_normalisation(model, model.encoder.network)
+        adopt_normalisation(model, model.encoder.network)  # use timm's mean and standard deviation for the input
     return replace(report, dropped=tuple(dropped.items()))
 
 
@@ -50,17 +73,25 @@ def _has_adapters(state: StateDict) -> bool:
     return any(".lora_" in key for key in state)
 
 
-def _extract_encoder_state(state: StateDict, model: Any) -> tuple[StateDict, dict[str, str]]:
-    """Return a file's encoder under the model's keys (``encoder.*``), and the dropped keys with the reason."""
+def _extract_encoder_state(state: StateDict, model: Any) -> Extracted:
+    """Return a checkpoint's encoder under the model's keys, ``encoder.*``."""
+    # The checkpoint of `medvid-run pretrain` is, without its prefix, a published VideoMAE in transformers' layout.
     is_from_pretraining = "encoder.network.mask_token" in state
-    if is_from_pretraining:  # without the prefix, it is an ordinary VideoMAE checkpoint in transformers' layout
+    if is_from_pretraining:
         state = {key.removeprefix("encoder.network."): value for key, value in state.items()}
+
     is_probe_or_segmenter = any(key.startswith("encoder.network.") for key in state)
     if is_probe_or_segmenter:
-        encoder_state = {key: value for key, value in state.items() if key.startswith("encoder.")}
-        return encoder_state, {key: "the head" for key in state if key not in encoder_state}
-    converted, dropped = _find_encoder(state, model.encoder, getattr(model.config, "target_encoder", True))
-    return add_key_prefix("encoder.", converted), dropped
+        tensors = {key: value for key, value in state.items() if key.startswith("encoder.")}
+        return Extracted(tensors, dropped={key: "the head" for key in state if key not in tensors})
+
+    target_encoder = getattr(model.config, "target_encoder", True)  # the masked autoencoder lacks this setting
+    is_from_timm = model.encoder.design.backbone.startswith("images:")
+    if is_from_timm:
+        tensors, dropped = _find_timm_encoder(state, model.encoder, target_encoder)
+    else:
+        tensors, dropped = translate(state, model.encoder, target_encoder)
+    return Extracted(add_key_prefix("encoder.", tensors), dropped)
 
 
 def _rename_adapted_layers(state: StateDict, model_state: StateDict) -> StateDict:
@@ -75,70 +106,85 @@ def _mostly_matches(state: StateDict, model_state: StateDict) -> bool:
     return 2 * num_matching > len(state)
 
 
-def recognise(given: Path) -> Backbone | None:
-    """Identify the weights of any timm network, by repository or file; see `ModelSpec.recognises`."""
-    return recognise_backbone(given, adapt_backbone)
+def _find_timm_encoder(state: StateDict, encoder: Encoder, target_encoder: bool) -> Extracted:
+    """Like `translate`, but also find a timm network under any prefix that a training script has given it."""
+    with torch.device("meta"):  # only the names and shapes are needed, and without any LoRA adapters
+        template = build_encoder(encoder.design, encoder.window, encoder.size)
+    is_in_catalogue = encoder.design.backbone != GENERIC_TIMM_BACKBONE
+    if not is_in_catalogue:
+        return _search_prefixes(state, template)
+
+    # The published layout is tried first: such a file may hold a student too, so that a search would find two networks.
+    published = _translate_if_complete(state, template, target_encoder)
+    if published is not None:
+        return published
+
+    def rename_published_keys(tensors: StateDict) -> StateDict:
+        translated = translate(tensors, template, target_encoder)
+        return rename_keys(translated.tensors, {r"^network\.": ""})
+
+    def keep_timm_keys(tensors: StateDict) -> StateDict:
+        return dict(tensors)
+
+    return _search_prefixes(state, template, renamers=(rename_published_keys, keep_timm_keys))
 
 
-def _find_encoder(state: StateDict, encoder: Encoder, target_encoder: bool) -> tuple[StateDict, dict[str, str]]:
-    """Like `translate`, but also find an image encoder that is nested inside a training script's checkpoint."""
-    design = encoder.design
-    if not design.backbone.startswith("images:"):
-        return translate(state, encoder, target_encoder)
-    with torch.device("meta"):
-        plain_encoder = build_encoder(design, encoder.window, encoder.size)  # without any adapters
+def _search_prefixes(
+    state: StateDict, template: Encoder, renamers: Sequence[Callable[[StateDict], StateDict]] = ()
+) -> Extracted:
+    """Return the tensors under the prefix that fits best. Without ``renamers``, timm's usual layouts are tried."""
+    match = match_backbone(state, template.network, source="encoder", translations=renamers)
+    return Extracted(add_key_prefix("network.", match.tensors), match.dropped)
 
-    def translate_published(tensors: StateDict) -> StateDict:
-        converted, _dropped = translate(tensors, plain_encoder, target_encoder)
-        return rename_keys(converted, {r"^network\.": ""})
 
-    if design.backbone == GENERIC_TIMM_BACKBONE:
-        match = match_backbone(state, plain_encoder.network, "encoder")
-    else:
-        with suppress(KeyError, RuntimeError, ValueError):  # a published file may hold a student beside its teacher
-            converted, dropped = translate(state, plain_encoder, target_encoder)
-            if _get_shapes(converted) == _get_shapes(plain_encoder.state_dict()):
-                return converted, dropped
-        key_translations = (translate_published, dict)  # `dict` keeps the keys, for a file in timm's own layout
-        match = match_backbone(state, plain_encoder.network, "encoder", key_translations)
-    return add_key_prefix("network.", match.tensors), match.dropped
+def _translate_if_complete(state: StateDict, template: Encoder, target_encoder: bool) -> Extracted | None:
+    """Return the result of `translate` if it has exactly the template's keys and shapes, and otherwise None."""
+    try:
+        translated = translate(state, template, target_encoder)
+        is_complete = _get_shapes(translated.tensors) == _get_shapes(template.state_dict())
+    except _LAYOUT_ERRORS:
+        return None
+    return translated if is_complete else None
 
 
 def _get_shapes(state: StateDict) -> dict[str, torch.Size]:
     return {key: tensor.shape for key, tensor in state.items()}
 
 
-def translate(state: StateDict, encoder: Encoder, target_encoder: bool = True) -> tuple[StateDict, dict[str, str]]:
-    """Rename a checkpoint's keys to the encoder's. Return the new state dict, and the dropped keys with the reason.
+def translate(state: StateDict, encoder: Encoder, target_encoder: bool = True) -> Extracted:
+    """Rename the keys of a published checkpoint to those of the `Encoder`, and drop what it does not need.
 
     Args:
         state: from `medvid_core.weights.read_state`.
         encoder: the encoder to load it into.
-        target_encoder: see `medvid_encoders.config.EncoderConfig`.
+        target_encoder: whether to take the moving average from a V-JEPA 2 file, and not the trained encoder.
 
     Raises:
         CheckpointError: a V-JEPA 2 file lacks the chosen encoder.
     """
+    dropped: dict[str, str] = {}
     network_name = _choose_network(state, target_encoder)
-    prefix = f"{network_name}." if network_name else ""
-    dropped = {key: f"not the {network_name}" for key in state if not key.startswith(prefix)}
-    state = {key.removeprefix(prefix): value for key, value in state.items() if key not in dropped}
-    state = rename_keys(state, {r"^((module|backbone|_orig_mod)\.)+": ""})  # the prefixes of training wrappers
+    if network_name is not None:
+        prefix = f"{network_name}."
+        dropped = {key: f"not the {network_name}" for key in state if not key.startswith(prefix)}
+        state = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
+    # Remove the prefixes of training wrappers: ``module.backbone.norm.weight`` -> ``norm.weight``.
+    state = rename_keys(state, {r"^((module|backbone|_orig_mod)\.)+": ""})
     for pattern, reason in encoder.unused.items():
         dropped |= {key: reason for key in state if fnmatchcase(key, pattern)}
     used_state = {key: value for key, value in state.items() if key not in dropped}
-    return encoder.convert(used_state), dropped
+    return Extracted(encoder.convert(used_state), dropped)
 
 
-def _choose_network(state: StateDict, target_encoder: bool) -> str:
-    """Return the name of the network to load from a checkpoint that holds several; empty if it holds only one.
+def _choose_network(state: StateDict, target_encoder: bool) -> str | None:
+    """Return the name of the network to load from a checkpoint that holds several; None if it holds only one.
 
     DINO's checkpoints hold a ``teacher`` beside a student, and V-JEPA 2's an ``encoder`` and a ``target_encoder``.
     """
     networks = {key.partition(".")[0] for key in state if ".backbone." in key}
     is_vjepa2 = bool(networks & {"encoder", "target_encoder"})
     if not is_vjepa2:
-        return "teacher" if "teacher" in networks else ""
+        return "teacher" if "teacher" in networks else None
     network_name = "target_encoder" if target_encoder else "encoder"
     if network_name not in networks:
         other_choice = "false" if target_encoder else "true"

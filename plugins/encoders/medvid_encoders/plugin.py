@@ -83,7 +83,7 @@ def _declare_probe(card: Card) -> ModelSpec:
         build="medvid_encoders.probe:Probe",
         config="medvid_encoders.config:ProbeConfig",
         implies="medvid_encoders.config:probe_implies",
-        framing="medvid_encoders.framing:of_probe",
+        framing="medvid_encoders.framing:build_probe_framing",
         presets={
             # in clips of two frames, smoothing would outweigh any change of class
             "tiny": {**_TINY, "model.width": 16, "loss.smoothing": 0.0},

@@ -6,6 +6,7 @@ and its evaluation read. A command that was stopped goes on where it was.
 
 import argparse
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,15 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.tasks import task_of
 from medvid_standard.prepare import CachedFeatures
 
+# The module docstring is the command's help, so the terms are explained here:
+#
+# - The cache fills as a side effect of reading. So this module reads all that a run would read, and discards it.
+# - A *case* is one video or study. Training reads *clips* of it, and evaluation reads sliding *windows*.
+# - A `Session` holds what a training run works with: its settings, data, network and device.
+
+type Failures = dict[str, str]
+"""The error message of each case that cannot be read, by its id."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``features``."""
@@ -43,7 +53,8 @@ def run(arguments: argparse.Namespace) -> None:
     config = resolve_config(
         registry, arguments.model, arguments.data, arguments.settings, arguments.config, initial_weights.listed
     )
-    fill_cache(initial_weights.build_dry_session(config))
+    session = initial_weights.build_dry_session(config)  # creates no run directory
+    fill_cache(session)
 
 
 def fill_cache(session: Session) -> None:
@@ -55,75 +66,101 @@ def fill_cache(session: Session) -> None:
     """
     accelerator = session.accelerator
     progress = session.progress
-    network = session.network.to(accelerator.device).eval()
-    windows = replace(session.scorer.windows, clips=session.scorer.clip_plan.adapt_to(network))
-    features = windows.clips.features
-    if not isinstance(features, CachedFeatures):
-        raise ConfigError(
-            f"{session.config.model.name} caches no features with these settings. That takes probe or segmenter, with "
-            "model.tuning=frozen and a model.cache other than none."
-        )
-    require_shared(accelerator, features.cache.root, "cache=DIR")
-    if session.training_clip_plan.features is None:
+    windows = _plan_evaluation_windows(session)
+    cache_root = _require_feature_cache(windows, session.config.model.name).cache.root
+    require_shared(accelerator, cache_root, "cache=DIR")  # all hosts must see the same folder
+    caches_training_clips = session.training_clip_plan.features is not None
+    if not caches_training_clips:
         progress.note("Training clips are not cached: they are augmented, unless augment.preset=none.")
-    group = create_waiting_group(accelerator.num_processes)
-    with progress:  # reading a clip or a window fills the cache as a side effect
-        failures = _read_training_clips(session)
+
+    long_timeout_group = create_waiting_group(accelerator.num_processes)
+    with progress:
+        failures = _read_training_clips(session, caches_training_clips)
         failures |= _read_evaluation_windows(session, windows)
-        if accelerator.is_main_process:  # the run ends with this check, which reads a few shifted windows
-            depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)
-    failures = gather_results(failures, accelerator.num_processes, group)
-    progress.say(f"kept in  {features.cache.root}")
+        if accelerator.is_main_process:
+            _read_shifted_windows(session, windows)
+    failures = gather_results(failures, accelerator.num_processes, long_timeout_group)
+    progress.say(f"kept in  {cache_root}")
     raise_if_cases_failed(failures)
 
 
-def _read_training_clips(session: Session) -> dict[str, str]:
-    """Read every training clip of this process's shard. Return the error message of each case that fails."""
+def _plan_evaluation_windows(session: Session) -> Windows:
+    """Move the network to its device, and return the evaluation's windows, set to read from its feature cache."""
+    network = session.network.to(session.accelerator.device).eval()
+    return replace(session.scorer.windows, clips=session.scorer.clip_plan.adapt_to(network))
+
+
+def _require_feature_cache(windows: Windows, model_name: str) -> CachedFeatures:
+    """Return the cache from which the windows are read. Raise a `ConfigError` if they are read without one."""
+    features = windows.clips.features
+    if not isinstance(features, CachedFeatures):
+        raise ConfigError(
+            f"{model_name} caches no features with these settings. That takes probe or segmenter, with "
+            "model.tuning=frozen and a model.cache other than none."
+        )
+    return features
+
+
+def _read_training_clips(session: Session, are_cached: bool) -> Failures:
+    """Read every training clip of this process's shard, if such clips are cached."""
     dataset = session.build_dataset()
+    keys_by_case = _list_training_clips_by_case(session) if are_cached else []
     failures = {}
-    for keys in session.progress.track(_list_clip_keys_of_process(session), "training cases"):
+    for keys in session.progress.track(keys_by_case, "training cases"):
         for key in keys:
             sample = dataset[key]
-            if sample["problem"]:
-                failures[sample["case_id"]] = sample["problem"]
+            error_message = sample["problem"]
+            if error_message:
+                failures[sample["case_id"]] = error_message
     return failures
 
 
-def _read_evaluation_windows(session: Session, windows: Windows) -> dict[str, str]:
-    """Read every window of this process's evaluation cases. Return the error message of each case that fails."""
-    splits = dict.fromkeys(("val", session.reported_split))  # each split once
+def _list_training_clips_by_case(session: Session) -> list[list[ClipKey]]:
+    """Return, for each training case in this process's shard, the data set's keys of its clips in all epochs."""
+    accelerator = session.accelerator
+    train = session.config.train
+    if train.batch_size == "auto":
+        # The batch size is not chosen yet. So the session's settings are changed to cover all clips of all epochs.
+        train.batch_size = 1
+        train.accumulate = 1
+        train.max_steps = None
+    epoch_clips = session.items
+    keys_by_case = defaultdict(list)
+    for batch_keys in plan_batches(session.config, session.data.splits["train"], epoch_clips, int(train.batch_size)):
+        for key in batch_keys:
+            case_index = epoch_clips[key.item].case
+            is_in_shard = case_index % accelerator.num_processes == accelerator.process_index
+            if is_in_shard:
+                keys_by_case[case_index].append(key)
+    return list(keys_by_case.values())
+
+
+def _read_evaluation_windows(session: Session, windows: Windows) -> Failures:
+    """Read every window of this process's shard of the validation split, and of the split that the run reports."""
+    splits = ["val"] if session.reported_split == "val" else ["val", session.reported_split]
     cases = [case for split in splits for case in session.data.list_used(split)]
     shard = cases[session.accelerator.process_index :: session.accelerator.num_processes]
-    # With ``clip.windows``, outputs for a whole clip read other windows than outputs for frames do.
-    whole_clip_modes = {
-        session.config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs
-    }
+    # If ``clip.windows`` is set, an output for the whole video reads only that many windows, whereas an output for
+    # frames reads sliding ones. A model with both kinds of output needs both passes.
+    has_window_limit = session.config.clip.windows > 0
+    video_level_passes = {has_window_limit and task_of(output).belongs_to == "clip" for output in session.info.outputs}
     failures = {}
     for case in session.progress.track(shard, "scored cases"):
         try:
             prepared = subsample_and_normalise(session.info, case, windows)
-            for whole_clip in whole_clip_modes:
-                for _batch in replace(prepared.windows, is_video_level=whole_clip).batches(prepared.video):
-                    pass
+            for is_video_level in video_level_passes:
+                windows_of_pass = replace(prepared.windows, is_video_level=is_video_level)
+                _read_and_discard(windows_of_pass.batches(prepared.video))
         except DataError as error:
             failures[case.case_id] = str(error)
     return failures
 
 
-def _list_clip_keys_of_process(session: Session) -> list[list[ClipKey]]:
-    """Return the clips of all epochs for each training case in this process's shard; none if they are not cached."""
-    accelerator = session.accelerator
-    train = session.config.train
-    if session.training_clip_plan.features is None:
-        return []
-    if train.batch_size == "auto":  # not chosen yet: take all clips of all epochs
-        train.batch_size = 1
-        train.accumulate = 1
-        train.max_steps = None
-    keys_by_case = defaultdict(list)
-    for keys in plan_batches(session.config, session.data.splits["train"], session.items, int(train.batch_size)):
-        for key in keys:
-            case_index = session.items[key.item].case
-            if case_index % accelerator.num_processes == accelerator.process_index:
-                keys_by_case[case_index].append(key)
-    return list(keys_by_case.values())
+def _read_and_discard(batches: Iterable[object]) -> None:
+    for _batch in batches:
+        pass
+
+
+def _read_shifted_windows(session: Session, windows: Windows) -> None:
+    """Read the few shifted windows with which a run finally tests whether predictions depend on a frame's position."""
+    depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)

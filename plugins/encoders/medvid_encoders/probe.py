@@ -79,7 +79,14 @@ class AttentivePooling(nn.Module):
 class Probe(EncoderModel):
     """An encoder with a head for every task but masks and points.
 
-    For predictions about frames, a linear layer expands each time step into the frames that it spans.
+    The parts of ``head`` are applied to the encoder's features in this order:
+
+    1. ``enter`` projects the tokens to the head's width.
+    2. ``pool`` reduces them to a vector for the clip and, for predictions about frames, one for each time step.
+    3. ``unfold`` expands each time step into the frames that it spans.
+    4. ``outputs`` holds the last layer of each output.
+    5. ``linear``, only with ``model.linear_probe``, is a linear model on the encoder's features. It is fitted after
+       training, and its predictions are then blended with those of ``outputs``.
 
     Raises:
         ConfigError: the encoder cannot take these clips, or the chosen features cannot distinguish frames.
@@ -87,7 +94,7 @@ class Probe(EncoderModel):
 
     def __init__(self, config: ProbeConfig, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> None:
         by_frame = any(task_of(output).belongs_to == "frame" for output in outputs)
-        super().__init__(config, clip, _uses_pooled_vector(config, by_frame), config.grid)
+        super().__init__(config, clip, pooled=_uses_pooled_vector(config, by_frame), grid=config.grid)
         is_projected = config.width > 0 and config.head != "linear"
         width = config.width if is_projected else self.width
         pool = _build_pooling(config, width, math.prod(self.grid), by_frame)
@@ -95,7 +102,8 @@ class Probe(EncoderModel):
         if is_projected:
             input_projection = nn.Sequential(nn.LayerNorm(self.width), nn.Linear(self.width, width))
         self.head = nn.ModuleDict({"enter": input_projection, "pool": pool, "outputs": Heads(width, outputs)})
-        self.head["unfold"] = nn.Linear(width, self.step * width) if by_frame and self.step > 1 else nn.Identity()
+        expands_steps = by_frame and self.step > 1  # ``step`` is the number of frames in a time step
+        self.head["unfold"] = nn.Linear(width, self.step * width) if expands_steps else nn.Identity()
         self.linear_probe = config.linear_probe
         if self.linear_probe:
             self.head["linear"] = LinearProbe(self.width, outputs)
@@ -117,7 +125,8 @@ class Probe(EncoderModel):
         predictions: dict[str, Tensor] = self.head["outputs"](frames, pooled)
         if self.linear_probe:
             linear = cast(LinearProbe, self.head["linear"])
-            predictions = linear(predictions, linear.sums(features.mean(2), real))
+            sums_over_time = linear.sums(features.mean(2), real)
+            predictions = linear(predictions, sums_over_time)
         return predictions
 
 
@@ -132,10 +141,13 @@ def _build_pooling(config: ProbeConfig, width: int, tokens_per_step: int, by_fra
 
 def _uses_pooled_vector(config: ProbeConfig, by_frame: bool) -> bool:
     """Return whether the head reads the encoder's pooled vector instead of its tokens."""
-    can_use_pooled = not by_frame or config.design.is_image_encoder
-    if config.features == "auto":
-        return can_use_pooled and (config.head == "linear" or config.design.one_vector)
-    check_setting(
-        can_use_pooled or config.features == "tokens", "model.features", "pooled", "tokens, to tell frames apart"
-    )
-    return config.features == "pooled"
+    # A video encoder pools all frames of its window into one vector, which cannot tell these frames apart.
+    needs_tokens = by_frame and not config.design.is_image_encoder
+    if config.features == "tokens":
+        return False
+    if config.features == "pooled":
+        check_setting(not needs_tokens, "model.features", "pooled", "tokens, to tell frames apart")
+        return True
+    # model.features=auto
+    authors_use_pooled_vector = config.design.one_vector
+    return not needs_tokens and (config.head == "linear" or authors_use_pooled_vector)

@@ -6,6 +6,10 @@ the virtual video of every study has 64 frames::
 
     frames    0-15        16-31       32-47       48-63
     slot      A4C clip 1  A4C clip 2  A2C clip 1  A2C clip 2
+
+A `Case` is the record of one sample, and an `Index` lists the cases of a data set. The manifest's index has a case for
+each video, and this module merges those into a case for each study. medvid calls `can_read`, `index`, `unlabelled` and
+`read_study` by their names.
 """
 
 from collections import Counter
@@ -21,8 +25,10 @@ from medvid_core.arrays import Array
 from medvid_core.config.settings import check_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_images
-from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.tasks import task_of
+from medvid_encoders.clip_sampling import spread_clip_indices
+from medvid_encoders.study_views import describe_view_usage, select_views
 from medvid_standard.datasets import ManifestConfig, manifest
 
 TABLE = "studies.csv"
@@ -64,7 +70,14 @@ class Slot:
 
 @dataclass(frozen=True)
 class Study:
-    """The clips of a study, view by view, each of ``frames`` frames; None where a view is missing."""
+    """The layout of a study's virtual video. It is stored in ``case.streams["video"].options``.
+
+    Attributes:
+        views: the names of the views, in order.
+        frames: the number of frames in each slot.
+        stride: a clip takes about every n-th frame of its video.
+        slots: the clips, view by view; None for the clips of a view that the study lacks.
+    """
 
     views: tuple[str, ...]
     frames: int
@@ -77,10 +90,12 @@ class Study:
         Yields:
             Each slot that they touch, a boolean mask of the ``indices`` in it, and their indices in its video.
         """
+        slot_of_frame, position_in_slot = np.divmod(indices, self.frames)
         for slot_index, slot in enumerate(self.slots):
-            in_slot = indices // self.frames == slot_index
+            in_slot = slot_of_frame == slot_index
             if slot is not None and in_slot.any():
-                yield slot, in_slot, np.array(slot.frames)[indices[in_slot] % self.frames]
+                video_indices = np.array(slot.frames)[position_in_slot[in_slot]]
+                yield slot, in_slot, video_indices
 
 
 def can_read(root: Path) -> bool:
@@ -95,15 +110,18 @@ def index(root: Path | None, config: StudiesConfig) -> Index:
         DataError: as for a manifest; or a row names no study, or the rows of a study contradict each other.
         ConfigError: the views are not among those of the table.
     """
-    return _group_into_studies(manifest.index(_find_table(root), config), config, _find_table(root))
+    table = _find_table(root)
+    return _group_into_studies(manifest.index(table, config), config, table)
 
 
 def unlabelled(root: Path | None, config: StudiesConfig) -> Index:
     """List the studies to predict on, as `index` does."""
-    return _group_into_studies(manifest.unlabelled(_find_table(root), config), config, _find_table(root))
+    table = _find_table(root)
+    return _group_into_studies(manifest.unlabelled(table, config), config, table)
 
 
 def _find_table(root: Path | None) -> Path | None:
+    """Return the ``studies.csv`` in a folder; any other path is returned as it is."""
     return root / TABLE if root is not None and (root / TABLE).is_file() else root
 
 
@@ -111,30 +129,40 @@ def _group_into_studies(videos: Index, config: StudiesConfig, table: Path | None
     """Turn an index of single videos into an index of studies. A study that has none of the views is skipped."""
     _require_study_ids(videos)
     view_counts = Counter(case.view for case in videos.cases)
-    views = _select_views(config, view_counts, table)
+    views = select_views(config.views, view_counts, table)
     check_setting(config.stride >= 1, "dataset.stride", config.stride, "at least 1")
     videos = _assign_split_groups(videos)
 
-    videos_by_study: dict[str, list[Case]] = {}
-    for video in videos.cases:
-        videos_by_study.setdefault(video.study_id, []).append(video)
     study_cases = []
     skipped = dict(videos.skipped)
-    for study_id, study_videos in videos_by_study.items():
+    for study_id, study_videos in _group_by_study_id(videos.cases).items():
         if any(video.view in views for video in study_videos):
             study_cases.append(_build_study_case(study_id, study_videos, views, config))
         else:
             skipped[study_id] = "none of the views"
 
+    view_notes = describe_view_usage(views, view_counts, num_used=sum(map(_count_used_videos, study_cases)))
     clip_outputs = tuple(output for output in videos.outputs if task_of(output).belongs_to == "clip")
     video_paths = [path for video in videos.cases for source in video.streams.values() for path in source.paths]
     return Index(
         cases=tuple(study_cases),
         outputs=clip_outputs,
         skipped=skipped,
-        left_out=dict.fromkeys(video_paths, ""),
-        notes=(*videos.notes, *_describe_view_usage(study_cases, views, view_counts)),
+        left_out=dict.fromkeys(video_paths, ""),  # with an empty reason, no note reports an unused video as unread
+        notes=(*videos.notes, *view_notes),
     )
+
+
+def _group_by_study_id(videos: Sequence[Case]) -> dict[str, list[Case]]:
+    videos_by_study: dict[str, list[Case]] = {}
+    for video in videos:
+        videos_by_study.setdefault(video.study_id, []).append(video)
+    return videos_by_study
+
+
+def _count_used_videos(study_case: Case) -> int:
+    study: Study = study_case.streams["video"].options
+    return len({slot.source for slot in study.slots if slot})
 
 
 def _require_study_ids(videos: Index) -> None:
@@ -146,30 +174,6 @@ def _require_study_ids(videos: Index) -> None:
         )
 
 
-def _select_views(config: StudiesConfig, view_counts: Counter[str], table: Path | None) -> tuple[str, ...]:
-    """Return the views to use, in order. ``view_counts`` holds the number of videos of each view in the table.
-
-    Raises:
-        ConfigError: no view is requested, none of them is in the table, or one is misspelt.
-    """
-    views = tuple(view_counts if config.views is None else config.views)
-    table_views = [view for view in view_counts if view]
-    if table_views and not views:
-        all_views = shell_quote(f"model.views=[{','.join(table_views)}]")
-        raise ConfigError(
-            f"No views of the studies are named. To read a study as one case, give --model probe {all_views}. Any "
-            f"model can read each video as a case: dataset=manifest {shell_quote(f'dataset.root={table}')}"
-        )
-    has_known_view = any(view in view_counts for view in views)
-    # External data may lack a view, but a name that differs only in case or spaces is a mistake.
-    absent_views = [view for view in views if view not in view_counts]
-    normalised_views = {view.casefold().strip() for view in view_counts}
-    has_misspelt_view = any(view.casefold().strip() in normalised_views for view in absent_views)
-    requirement = f"a list of views in the table's column view: {', '.join(table_views) or 'it has none'}"
-    check_setting(has_known_view and not has_misspelt_view, "model.views", list(views), requirement)
-    return views
-
-
 def _assign_split_groups(videos: Index) -> Index:
     """Set each video's ``group_id``, the unit of splitting: its patient or, without a patient id, its study.
 
@@ -177,31 +181,21 @@ def _assign_split_groups(videos: Index) -> Index:
     """
     cases = []
     for video in videos.cases:
-        has_patient_id = video.group_id != video.case_id
+        has_patient_id = video.group_id != video.case_id  # without one, a video is its own group
         cases.append(video if has_patient_id else replace(video, group_id=video.study_id))
     return identify_patients(replace(videos, cases=tuple(cases)))
-
-
-def _describe_view_usage(study_cases: Sequence[Case], views: tuple[str, ...], view_counts: Counter[str]) -> list[str]:
-    """Return notes on how many videos are used, and on each requested view that the table lacks."""
-    studies: list[Study] = [case.streams["video"].options for case in study_cases]
-    num_used = sum(len({slot.source for slot in study.slots if slot}) for study in studies)
-    videos_per_view = ", ".join(f"{view}: {view_counts[view]}" for view in views)
-    notes = [f"The studies use {num_used} of {view_counts.total()} videos ({videos_per_view})."]
-    unused_views = set(view_counts) - set(views)
-    for view in views:
-        if view not in view_counts:
-            notes.append(f"No study has the view {view!r}.{did_you_mean(view, unused_views)}")
-    return notes
 
 
 def _build_study_case(study_id: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
     """Combine the videos of a study into one case. A label needs to be in only one of its rows."""
     targets = {key: value for video in videos for key, value in video.targets.items()}
     _require_consistent_rows(study_id, videos, list(targets))
-    slots = tuple(slot for view in views for slot in _fill_view_slots(videos, view, config))
-    paths = tuple(dict.fromkeys(path for slot in slots if slot for path in slot.source.paths))
-    study = Study(views, config.frames, config.stride, slots)
+    slots: list[Slot | None] = []
+    for view in views:
+        slots += _fill_view_slots(videos, view, config)
+    study = Study(views=views, frames=config.frames, stride=config.stride, slots=tuple(slots))
+    filled_slots = [slot for slot in slots if slot is not None]
+    unique_paths = tuple(dict.fromkeys(path for slot in filled_slots for path in slot.source.paths))
     first = videos[0]
     shared_metadata = {
         key: value for key, value in first.metadata.items() if all(video.metadata.get(key) == value for video in videos)
@@ -214,7 +208,7 @@ def _build_study_case(study_id: str, videos: Sequence[Case], views: tuple[str, .
         stratum=first.stratum,
         study_uid=first.study_uid,
         frames=len(slots) * config.frames,
-        streams={"video": Source(reader=f"{__name__}:read_study", paths=paths, options=study)},
+        streams={"video": Source(reader=f"{__name__}:read_study", paths=unique_paths, options=study)},
         targets=targets,
         metadata=shared_metadata,
     )
@@ -245,42 +239,17 @@ def _fill_view_slots(videos: Sequence[Case], view: str, config: StudiesConfig) -
     slots: list[Slot | None] = []
     for video_index, video in enumerate(view_videos):
         num_clips = clips_per_video + 1 if video_index < remainder else clips_per_video
-        for frame_indices in spread_clip_indices(video.frames, config.frames, config.stride, num_clips).tolist():
-            slots.append(Slot(video.streams["video"], video.frames, tuple(frame_indices)))
+        clips = spread_clip_indices(length=video.frames, frames=config.frames, stride=config.stride, clips=num_clips)
+        for frame_indices in clips.tolist():
+            slots.append(Slot(source=video.streams["video"], length=video.frames, frames=tuple(frame_indices)))
     return slots
-
-
-def spread_clip_indices(length: int, frames: int, stride: int, clips: int) -> Array:
-    """Return the frame indices [clips,frames] of clips spread over a video, as in V-JEPA 2's deterministic sampling.
-
-    Clips overlap if the video is short. If it is shorter than a clip, its last frame but one is repeated. Two clips of
-    4 frames at stride 2 are [0 2 5 7] and [50 52 55 57] in a video of 100 frames.
-
-    Args:
-        length: number of frames in the video.
-        frames: number of frames in a clip.
-        stride: a clip takes about every n-th frame.
-        clips: number of clips.
-    """
-    clip_span = frames * stride
-    segment_length = length // clips
-    if segment_length > clip_span:  # each clip starts its own segment of the video
-        offsets = np.linspace(0, clip_span, frames).clip(max=clip_span - 1)
-        clip_spacing = segment_length
-    else:  # the clips are spread from the first frame to the last, and may overlap
-        last_frame = min(clip_span, length) - 1
-        num_sampled = last_frame // stride
-        padding = np.full(frames - num_sampled, last_frame)
-        offsets = np.concatenate([np.linspace(0, last_frame, num_sampled), padding])
-        offsets = offsets.clip(max=max(0, last_frame - 1))
-        clip_spacing = max(0, length - clip_span) // max(1, clips - 1)
-    return offsets.astype(np.int64) + clip_spacing * np.arange(clips)[:, None]
 
 
 def read_study(source: Source, frames: Sequence[int]) -> Array:
     """Read the clips of a study one after another, uint8 [T,224,224,3]; missing views are black."""
     study_frames = np.zeros((len(frames), PREVIEW_SIZE, PREVIEW_SIZE, 3), np.uint8)
-    for slot, in_slot, video_indices in source.options.locate_frames(np.asarray(frames)):
+    study: Study = source.options
+    for slot, in_slot, video_indices in study.locate_frames(np.asarray(frames)):
         images = read_images(replace(slot.source, as_recorded=source.as_recorded), video_indices.tolist())
         study_frames[in_slot] = [
             np.asarray(Image.fromarray(image).resize((PREVIEW_SIZE, PREVIEW_SIZE))) for image in images

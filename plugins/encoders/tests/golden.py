@@ -22,9 +22,10 @@ from medvid_encoders import answers
 from medvid_encoders.attentive import AttentivePooler, ViewClipEmbedding
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS, make_videomae_design, make_vjepa2_design
-from medvid_encoders.framing import crop_and_resize, find_sector, of_probe
+from medvid_encoders.clip_sampling import spread_clip_indices
+from medvid_encoders.framing import build_probe_framing, crop_and_resize
 from medvid_encoders.importer import translate
-from medvid_encoders.studies import spread_clip_indices
+from medvid_encoders.sector import find_sector
 
 read, values = partial(read_tensors, __file__, "encoders"), partial(read_values, __file__, "encoders")
 TINY, FULL = 5e-5, 2e-4
@@ -251,7 +252,7 @@ def as_in_a_run(images, *words):
         case = Case(
             case_id="a", group_id="a", frames=len(images), streams={"video": Source(reader="frames", paths=paths)}
         )
-        plan = ClipPlan(config.clip, composed.input_spec, framing=of_probe(config.model.config))
+        plan = ClipPlan(config.clip, composed.input_spec, framing=build_probe_framing(config.model.config))
         video = load_sample(case, *get_window_indices(0, len(images), config.clip), plan)["video"]
     video = video.flip(1) if design.bgr else video
     return video.transpose(0, 1), (

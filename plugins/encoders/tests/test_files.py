@@ -16,8 +16,9 @@ from medvid_core.models.build import get_model_spec
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
-from medvid_encoders.framing import VideoFraming, crop_and_resize, find_sector
+from medvid_encoders.framing import VideoFraming, crop_and_resize
 from medvid_encoders.importer import translate
+from medvid_encoders.sector import find_sector
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,8 @@ from starlette.responses import JSONResponse
 
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS, TooLargeError
-from medvid_deploy.serve.service import InferenceService, QueueTimeoutError
+from medvid_deploy.serve.request_queue import QueueTimeoutError
+from medvid_deploy.serve.service import InferenceService
 
 ERROR_HEADERS = {
     401: {"www-authenticate": 'Basic realm="medvid", charset="UTF-8"'},

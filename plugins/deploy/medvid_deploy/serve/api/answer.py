@@ -2,12 +2,14 @@
 
 This module copies medvid's results into the pydantic models of ``schema.py``, which document each field. The routes
 call `describe_model` and `write_response`. Masks can be large, so a response is written to a file, one mask at a time.
+
+Two objects hold a clip's results. A `Prediction` has the values: classes, numbers, measurements and warnings. A
+`Predicted` wraps it, and adds the PNG files of the masks. ``info`` is the metadata that is stored with the model.
 """
 
-import math
 import zipfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -15,39 +17,27 @@ import numpy as np
 from pydantic import BaseModel
 
 from medvid import Prediction
-from medvid.measuring.reasons import Reason
 from medvid.media.formats import list_clip_suffixes
-from medvid.prediction.agreement import warn_of_measurements
-from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
-from medvid.reports.card.building import find_units
 from medvid.runs.model_warnings import list_model_warnings
-from medvid_core import Value
 from medvid_core.data.readers import image_size
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import find_mask_output, list_column_suffixes, task_of
+from medvid_core.tasks import find_mask_output, task_of
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.masks import encode_masks
+from medvid_deploy.serve.api.measurements import describe_areas, describe_measurements
 from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS
 from medvid_deploy.serve.page import NOTICE
 from medvid_deploy.serve.service import InferenceService
-
-_MM2_PER_CM2 = 100
-
-
-def _encode_json(content: BaseModel) -> bytes:
-    """Encode a response as JSON, with null for NaN and infinity. NumPy values and plugins' objects are converted."""
-
-    def to_plain(value: object) -> object:
-        return value.tolist() if isinstance(value, np.generic | np.ndarray) else str(value)
-
-    return content.model_dump_json(by_alias=True, fallback=to_plain).encode()
 
 
 def describe_model(service: InferenceService, intended_use: str, is_synthetic: bool) -> schema.Model:
     """Return the API's description of a model. Its settings are omitted, since they may hold paths."""
     info = service.info
+    pretrained_weights = None
+    if info.weights:
+        pretrained_weights = {"name": info.weights["name"] or "unknown", "terms": info.weights["terms"] or "unknown"}
     return schema.Model(
         name=info.name,
         version=info.version,
@@ -55,7 +45,7 @@ def describe_model(service: InferenceService, intended_use: str, is_synthetic: b
         notice=NOTICE,
         synthetic=is_synthetic or info.synthetic,
         cautions=list(list_model_warnings(info)),
-        weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
+        weights=pretrained_weights,
         outputs=[_describe_output(output, info) for output in info.outputs],
         prompts=service.promptable_output is not None,
         prepared=bool(info.preprocess),
@@ -95,7 +85,12 @@ def _write_zip(file: Path, response_json: bytes, mask_files: Iterable[Path]) -> 
 
 
 def _write_json_with_masks(file: Path, response_json: bytes, masks: Iterable[BaseModel]) -> None:
-    """Write a response that ends with ``"masks":null}``, with the list of run-length encoded masks for the null."""
+    """Write a response with its run-length encoded masks, without holding all of them in memory.
+
+    ``masks`` is the last field of ``response_json``, and is still null. The list is written in its place::
+
+        {"model":…,"masks":null}   ->   {"model":…,"masks":[{"frame":0,…},{"frame":1,…}]}
+    """
     with file.open("wb") as out:
         out.write(response_json.removesuffix(b"null}") + b"[")
         for index, mask in enumerate(masks):
@@ -105,11 +100,17 @@ def _write_json_with_masks(file: Path, response_json: bytes, masks: Iterable[Bas
         out.write(b"]}\n")
 
 
-def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
-    """Return the response for a clip without its masks, which `write_response` appends.
+def _encode_json(content: BaseModel) -> bytes:
+    """Encode a response as JSON, with null for NaN and infinity. NumPy values and plugins' objects are converted."""
 
-    ``predicted`` holds the clip, the model's outputs and the mask files; its ``prediction`` holds the values.
-    """
+    def to_plain(value: object) -> object:
+        return value.tolist() if isinstance(value, np.generic | np.ndarray) else str(value)
+
+    return content.model_dump_json(by_alias=True, fallback=to_plain).encode()
+
+
+def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
+    """Return the response for a clip without its masks, which `write_response` appends."""
     prediction = predicted.prediction
     mask_output = find_mask_output(predicted.outputs)
     decisions = [schema.Decision(**asdict(decision), positive=decision.positive) for decision in prediction.decisions]
@@ -132,18 +133,18 @@ def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
         probabilities={name: dict(values) for name, values in prediction.probabilities.items()},
         numbers=dict(prediction.numbers),
         decisions=decisions,
-        measurements=list(_list_measurements(info, predicted, prediction)),
+        measurements=describe_measurements(info, prediction),
         # Predictions over time.
         per_frame={name: values.tolist() for name, values in prediction.per_frame.items()},
         points={name: values.tolist() for name, values in prediction.points.items()},
         segments=segments_by_output,
-        areas=_describe_areas(mask_output, prediction) if mask_output else None,
+        areas=describe_areas(mask_output, prediction) if mask_output else None,
         lesions=list(prediction.lesions) if mask_output and mask_output.lesions else None,
         masks=None,
         # The rows of the tables that ``medvid-run predict`` writes.
         row=_drop_case_id(prediction.row),
         frame_rows=[_drop_case_id(row) for row in prediction.frame_rows],
-        events={Path(name).stem: rows for name, rows in prediction.event_tables.items()},
+        events={Path(file_name).stem: rows for file_name, rows in prediction.event_tables.items()},
     )
 
 
@@ -171,47 +172,3 @@ def _describe_mask_quality(prediction: Prediction) -> schema.Quality | None:
 
 def _drop_case_id(row: Mapping[str, Any]) -> schema.Row:
     return {name: value for name, value in row.items() if name != "case_id"}
-
-
-def _describe_areas(mask_output: OutputSpec, prediction: Prediction) -> schema.Areas:
-    """Return each class's area per frame: in cm² if the pixel size is known, and otherwise in pixels."""
-    pixel_mm2 = prediction.measurements.get("pixel_mm2")
-    unscaled_reason = next((value.withheld for value in prediction.values if value.name == "pixel"), Reason.NO_SCALE)
-    areas = np.asarray(prediction.pixels) * (pixel_mm2 / _MM2_PER_CM2 if pixel_mm2 else 1)
-    # Without its measurements, a prediction lists only the warnings that concern the masks themselves.
-    mask_warnings = replace(prediction, measurements={}).caveats
-    return schema.Areas(
-        unit="cm²" if pixel_mm2 else "pixels",
-        unscaled=None if pixel_mm2 else unscaled_reason,
-        values={name: areas[:, value].tolist() for value, name in name_foreground_classes(mask_output.classes).items()},
-        caveats=mask_warnings,
-    )
-
-
-def _list_measurements(info: ModelInfo, predicted: Predicted, prediction: Prediction) -> Iterator[schema.Measurement]:
-    """Yield the values of regression outputs, and then the measurements that were derived from the predictions."""
-    units = find_units(prediction)
-    for output in predicted.outputs:
-        if output.task == "regression" and predicted.scored:
-            for column, name in enumerate(list_column_suffixes(output)):
-                value = prediction.numbers[name]
-                reason = prediction.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
-                yield _describe_value(output, Value(output.classes[column], value, units[name], withheld=reason))
-    source_output = find_mask_output(predicted.outputs) or predicted.outputs[0]
-    for measurement in prediction.values:
-        if measurement.title:
-            agreement_warnings = warn_of_measurements(info.agreement, [measurement.column])
-            yield _describe_value(source_output, measurement, agreement_warnings)
-
-
-def _describe_value(output: OutputSpec, value: Value, agreement_warnings: Sequence[str] = ()) -> schema.Measurement:
-    unique_warnings = dict.fromkeys(filter(None, [*value.caveats, value.caution, *agreement_warnings]))
-    return schema.Measurement(
-        output=output.name,
-        name=value.name,
-        value=value.value,
-        unit=None if value.withheld else value.unit or None,
-        withheld=value.withheld or None,
-        frames=list(value.frames),
-        caveats=[] if value.withheld else list(unique_warnings),
-    )
