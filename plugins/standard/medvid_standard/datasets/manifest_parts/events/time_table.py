@@ -84,9 +84,10 @@ def _use_tier_names_as_labels(table: ParsedTable) -> None:
 
     Some annotators make a tier "walk", and leave its intervals without text.
     """
-    has_only_elan_columns = all(ELAN_FIXED_COLUMN.match(column.name) for column in list_other_columns(table))
-    if "tier" in table.found and has_only_elan_columns:
-        table.found.setdefault("label", table.found["tier"])
+    if "tier" in table.found:
+        has_only_elan_columns = all(ELAN_FIXED_COLUMN.match(column.name) for column in list_other_columns(table))
+        if has_only_elan_columns:
+            table.found.setdefault("label", table.found["tier"])
     for tier, tier_rows in group_rows(table, "tier").items():
         if tier and "label" in table.found and not tier_rows.column("label").texts:
             for _, cells in tier_rows.rows:
