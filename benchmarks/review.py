@@ -19,9 +19,11 @@ from measuring import table
 
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.fusion import Fusion
+from medvid_annotate.keyframes import Keyframe
 from medvid_annotate.model import DEFAULT_IMAGE_SIZE, DEFAULT_WEIGHTS, Sam2Loader
-from medvid_annotate.plan import Keyframe, PropagationPlan
-from medvid_annotate.tracking import TrackingResult, count_pass_frames, read_step, track_objects, write_pass
+from medvid_annotate.plan import PropagationPlan
+from medvid_annotate.tracking import track_objects
+from medvid_annotate.tracking_results import TrackingResult, count_pass_frames, read_step, write_pass
 from medvid_core.data.readers import read_images
 
 WORST = 0.2
@@ -50,7 +52,9 @@ class Followed:
     def __init__(self, clip: Clip, tracker: Sam2Loader, folder: Path, mirrored: bool) -> None:
         self.clip, self.folder = clip, folder
         self.view: Callable[[np.ndarray], np.ndarray] = lambda each: each[:, ::-1].copy() if mirrored else each
-        self.drawings = {at: Drawing(mask=self.view(clip.truth[at]).astype(np.uint8)) for at in clip.drawn(max(COUNTS))}
+        self.drawings = {
+            at: Drawing(label_map=self.view(clip.truth[at]).astype(np.uint8)) for at in clip.drawn(max(COUNTS))
+        }
         images = read_images(clip.source, clip.frames)
         for count in COUNTS:
             for (start, direction), frames in self.plan(count).passes.items():
@@ -73,7 +77,7 @@ class Followed:
         fusion = Fusion(plan, self.clip.size, self.found)
         frames = range(len(self.clip.frames))
         results = [fusion.predict(at, [1]) for at in frames]
-        masks = [self.drawings[at].mask if at in plan.keyframes else results[at][0].label_map for at in frames]
+        masks = [self.drawings[at].label_map if at in plan.keyframes else results[at][0].label_map for at in frames]
         return [self.view(mask > 0) for mask in masks], [doubt for _, doubt, _ in results]
 
 
@@ -83,7 +87,7 @@ def measure_frames(plain: Followed, mirrored: Followed, count: int) -> Signals:
     (masks, doubts), (others, _) = plain.fuse(count), mirrored.fuse(count)
     for frame in (frame for frame in range(len(masks)) if frame not in plan.keyframes):
         mask, origins = masks[frame], plan.list_track_starts((1, 0), frame)
-        starts = [(each.keyframe.frame, each.direction) for each in origins if each.sources]
+        starts = [(each.keyframe.frame, each.direction) for each in origins if each.matching_tracks]
         steps = np.array([abs(frame - start) for start, _ in starts])
         sides = [plain.found(*start, step) for start, step in zip(starts, steps, strict=True)]
         soft, weights = [side.probability([0], clip.size) for side in sides], (1 / steps) / (1 / steps).sum()

@@ -24,7 +24,7 @@ from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import to_runs
-from medvid_annotate.tracking import write_arrays
+from medvid_annotate.tracking_results import write_arrays
 from medvid_core.data.readers import read_masks
 
 FRAMES = 4

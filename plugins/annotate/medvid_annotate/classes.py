@@ -19,16 +19,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
+from medvid_annotate.drawings.hashes import hash_drawing
+from medvid_annotate.drawings.layering import complete_drawing, renumber_drawing
 from medvid_annotate.editing import adopt_edits
 from medvid_annotate.final_masks import derive_mask, find_coverage
 from medvid_annotate.indexing import mark_new_classes_unknown, read_source
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
-from medvid_annotate.plan import hash_drawing
 from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
 from medvid_annotate.staleness import hash_plan, is_current
@@ -121,39 +123,66 @@ def _require_editable_class(project: Project, label: int, verb: str, next_step: 
 def delete_class(project: Project, label: int, into: int = 0) -> Path:
     """Remove a class from all drawings and masks, and return the folder with a backup of the drawings.
 
-    Its marks go to the class ``into``, if one is given. Higher labels decrease by one. If this is interrupted, the
-    masks are unfinished until they are propagated again.
+    Higher labels decrease by one. If this is interrupted, the masks are unfinished until they are propagated again.
+
+    Args:
+        project: the project.
+        label: the class to delete.
+        into: the label of a class that takes over its annotations. With 0, the background, they are dropped.
 
     Raises:
         DataError: the user's own files name this class, or a drawing or mask is damaged.
     """
     with project.lock:
-        name = _require_editable_class(project, label, "delete", "delete it here too")
+        name = _require_editable_class(project, label, verb="delete", next_step="delete it here too")
         label_mapping = build_label_mapping(label, into)
-        # First, prepare the renumbered drawings in a staging folder, while the project is still unchanged.
         for video in project.videos:
-            adopt_edits(project, video)
+            adopt_edits(project, video)  # masks that were changed in an image editor become drawings
+
+        # 1. Prepare the new drawings and the backup, without changing the project.
         backup = _choose_backup_folder(project.out)
-        staged = _stage_drawings(project, backup, label_mapping)
-        shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
-        annotated_videos = {video for video in project.videos if project.keyframes(video)}
-        stores = map(project.store, project.videos)
-        old_records = {store.name: store.record() for store in stores if store.record_file.exists()}
+        staged_drawings = _stage_drawings(project, backup, label_mapping)
+        shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)  # this file has the list of classes
+        old_states = _read_video_states(project)
 
-        # Second, flag all masks as unusable in case of an interruption, and swap the drawings and the list of classes.
-        for video in old_records:
-            project.store(video).update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
-        _swap_in_drawings(project.out / "drawn", staged, backup)
+        # 2. Switch to the new drawings and classes. The masks keep their old labels until step 3.
+        for video in old_states:
+            _flag_masks_as_unusable(project.store(video))
+        _swap_in_drawings(project.out / "drawn", staged_drawings, backup)
         _remove_class_name(project.folder, name, into)
-        staged.parent.rmdir()
-        read_source(project)
+        staged_drawings.parent.rmdir()  # the staging folder is empty now
+        read_source(project)  # so that the annotations in the user's source files get the new labels too
 
-        # Third, renumber the proposal and the masks of each video, which clears its flags.
-        for video, record in old_records.items():
-            _renumber_proposal(project.store(video), record, label_mapping)
-            had_drawings_or_proposal = video in annotated_videos or bool(record.proposal)
-            _renumber_masks(project, video, label_mapping, record, had_drawings_or_proposal)
+        # 3. Rewrite the masks, which makes them usable again.
+        for video, old_state in old_states.items():
+            _renumber_proposal(project.store(video), old_state.record, label_mapping)
+            _renumber_masks(project, video, label_mapping, old_state)
     return backup
+
+
+class _VideoState(NamedTuple):
+    """What must be remembered of a video from before a class is deleted."""
+
+    record: MaskRecord
+    had_drawings_or_proposal: bool
+
+
+def _read_video_states(project: Project) -> dict[str, _VideoState]:
+    """Return the state of each video that has a record, by its name."""
+    videos_with_drawings = {video for video in project.videos if project.keyframes(video)}
+    states = {}
+    for video in project.videos:
+        store = project.store(video)
+        if store.record_file.exists():
+            record = store.record()
+            had_drawings_or_proposal = video in videos_with_drawings or bool(record.proposal)
+            states[video] = _VideoState(record, had_drawings_or_proposal)
+    return states
+
+
+def _flag_masks_as_unusable(store: VideoStore) -> None:
+    """Record that a video's masks and proposal have outdated labels, in case the deletion is interrupted."""
+    store.update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
 
 
 def build_label_mapping(deleted: int, into: int = 0) -> Array:
@@ -183,26 +212,28 @@ def _stage_drawings(project: Project, backup: Path, label_mapping: Array) -> Pat
         store = project.store(video)
         staging_store = replace(store, folder=replace(project.folder, path=staging_folder))
         for frame in store.list_drawn_frames():
-            renumbered = _renumber_drawing(project, store, frame, label_mapping)
+            renumbered = _read_renumbered_drawing(project, store, frame, label_mapping)
             if renumbered is not None:
-                drawing = renumbered.drawing.complete(num_remaining_classes, store.size)
+                drawing = complete_drawing(renumbered.drawing, num_remaining_classes, store.size)
                 staging_store.write_drawing(frame, drawing, renumbered.source_digest)
     return staged
 
 
-def _renumber_drawing(project: Project, store: VideoStore, frame: int, label_mapping: Array) -> StoredDrawing | None:
+def _read_renumbered_drawing(
+    project: Project, store: VideoStore, frame: int, label_mapping: Array
+) -> StoredDrawing | None:
     """Return a frame's stored drawing with the new labels; None if nothing is left of it."""
     stored = store.read_drawing(frame)
     if stored is None:
         return None
-    drawing = stored.drawing.renumber(label_mapping)
+    drawing = renumber_drawing(stored.drawing, label_mapping)
     if drawing is None:
         return None
     # A drawing stores the hash of the source files' annotation of its frame, to detect later changes of those files.
     # That annotation is renumbered too, so the hash must follow, or the files would seem to have changed.
     source = project.read_source_drawing(store.name, frame)
     if source is not None and hash_drawing(source) == stored.source_digest:
-        return StoredDrawing(drawing, source_digest=hash_drawing(source.renumber(label_mapping)))
+        return StoredDrawing(drawing, source_digest=hash_drawing(renumber_drawing(source, label_mapping)))
     return StoredDrawing(drawing, stored.source_digest)
 
 
@@ -238,21 +269,20 @@ def _renumber_proposal(store: VideoStore, old_record: MaskRecord, label_mapping:
         store.forget_proposal()
 
 
-def _renumber_masks(
-    project: Project, video: str, label_mapping: Array, record: MaskRecord, had_drawings_or_proposal: bool
-) -> None:
+def _renumber_masks(project: Project, video: str, label_mapping: Array, old_state: _VideoState) -> None:
     """Derive the masks of a video again, with the new labels.
 
     Args:
         project: the project, which already has its new classes and drawings.
         video: the video's name.
         label_mapping: the new label of each old one.
-        record: the video's record from before the deletion.
-        had_drawings_or_proposal: whether the video had any before. If none is left, its predicted masks are dropped.
+        old_state: the video before the deletion. If all its drawings and its proposal are gone now, its predicted masks
+            are dropped.
     """
+    record = old_state.record
     store = project.store(video)
     plan = build_plan(project, video)
-    keeps_predictions = bool(plan.tracks or plan.proposed) or not had_drawings_or_proposal
+    keeps_predictions = bool(plan.tracks or plan.proposed) or not old_state.had_drawings_or_proposal
     model_labelled = record.model_labelled if keeps_predictions else set()
     renumbered = msgspec.structs.replace(
         record, unknown=_renumber_unknown(record.unknown, label_mapping), model_labelled=model_labelled

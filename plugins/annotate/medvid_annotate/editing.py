@@ -15,9 +15,11 @@ video's `MaskRecord` say whether they need one. For example, with A as the hash 
 from collections.abc import Iterable, Iterator
 
 from medvid_annotate.drawings import Drawing
+from medvid_annotate.drawings.hashes import hash_drawing
+from medvid_annotate.drawings.merge import merge_drawings
 from medvid_annotate.final_masks import derive_mask, find_coverage, read_predicted
 from medvid_annotate.masks import ClassCoverage, FrameMask
-from medvid_annotate.plan import PropagationPlan, hash_drawing
+from medvid_annotate.plan import PropagationPlan
 from medvid_annotate.planning import build_plan, summarise_keyframe
 from medvid_annotate.project import Project
 from medvid_annotate.staleness import hash_plan
@@ -32,11 +34,11 @@ def set_drawing(project: Project, video: str, frame: int, drawing: Drawing | Non
         drawing.check(store.size, len(project.classes), f"{video}, frame {frame}")
     with project.lock:
         plan = build_plan(project, video)
-        if drawing is not None and drawing.mask is None:
+        if drawing is not None and drawing.label_map is None:
             # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
             edited_mask = store.read_edited_mask(frame, store.record().checksums)
             if edited_mask is not None:
-                drawing = drawing.merge_over(_convert_edited_mask(project, video, frame, plan, edited_mask))
+                drawing = merge_drawings(drawing, _convert_edited_mask(project, video, frame, plan, edited_mask))
         _save_drawing(project, video, frame, drawing, plan)
 
 

@@ -1,7 +1,8 @@
 """Blend the forward and backward tracking results of a frame into masks, and estimate their uncertainty.
 
-A frame between two keyframes is reached by SAM 2 from both. For each object (a *track*), the two foreground
-probabilities are averaged with the inverse of their distances in frames as weights::
+A *keyframe* is a frame with a manual annotation, and a *track* is one object, as (class label, instance id). SAM 2
+reaches a frame between two keyframes from both. For each track, the two foreground probabilities are averaged with the
+inverse of their distances in frames as weights::
 
     p = (p_before / d_before + p_after / d_after) / (1 / d_before + 1 / d_after)
 
@@ -9,15 +10,17 @@ A class has the maximum over its objects, and its mask is p > 0.5. The uncertain
 object, estimated from SAM 2's own scores. ``propagation.py`` calls `Fusion.predict` for every frame of a video.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
+from medvid_annotate.drawings import Track
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.plan import PropagationPlan, TrackStart
 from medvid_annotate.review import REASONS, combine_uncertainties
-from medvid_annotate.tracking import TrackingResult
+from medvid_annotate.tracking_results import TrackingResult
 from medvid_core.arrays import Array
 
 
@@ -36,6 +39,21 @@ class _DirectionEstimate:
     distance: int
     presence_probability: float
     predicted_iou: float
+
+
+class _Uncertainty(NamedTuple):
+    """An uncertainty from 0 to 1, and its main reason as a text for the user."""
+
+    value: float
+    reason: str
+
+
+class _BlendedTrack(NamedTuple):
+    """A track's class, and its foreground probability [H,W] and uncertainty after both directions are averaged."""
+
+    label: int
+    probability: Array
+    uncertainty: _Uncertainty
 
 
 class Fusion:
@@ -59,85 +77,106 @@ class Fusion:
     ) -> tuple[ClassLayers, float, str]:
         """Return a frame's predicted mask of each class, their uncertainty from 0 to 1, and its main reason.
 
-        Probabilities are averaged, with more weight on the nearer keyframe. A class that is fully outlined on this
-        frame is not predicted.
-
         Args:
             frame: its index.
             known_labels: the classes that have been annotated or proposed anywhere in the video.
-            proposed: a trained model's label map [H,W] and its uncertainty. Boxes, clicks and outlines take precedence.
+            proposed: a trained model's label map [H,W] of this frame, and its uncertainty. SAM 2's masks go on top.
         """
-        keyframe = self.plan.keyframes.get(frame)
-        settled = keyframe.settled if keyframe else frozenset()
-        marked_labels = keyframe.annotated_labels if keyframe else set()
-        # A proposed class comes from the trained model, except on a keyframe that has a box or clicks for it.
-        tracked_labels = (set(known_labels) - self.plan.proposed | marked_labels) - settled
-        probabilities, track_uncertainties = self._blend_directions(frame, tracked_labels)
-        layers = ClassLayers.from_stack(tracked_labels, self._stack_classes(probabilities))
-        uncertainties = [
-            (combine_uncertainties(reasons), REASONS[max(reasons, key=reasons.__getitem__)])
-            for reasons in track_uncertainties
-        ]
+        tracked_labels = self._find_tracked_labels(frame, known_labels)
+        probability_by_label: dict[int, Array] = {}
+        uncertainties: list[_Uncertainty] = []
+        for track in self._blend_tracks(frame, tracked_labels):
+            class_probability = probability_by_label.get(track.label, 0)
+            probability_by_label[track.label] = np.maximum(track.probability, class_probability)
+            uncertainties.append(track.uncertainty)
+        layers = ClassLayers.from_stack(tracked_labels, self._stack_classes(probability_by_label))
+
         if proposed is not None:
             proposed_label_map, proposed_uncertainty = proposed
             layers = ClassLayers.from_stack(self.plan.proposed, [proposed_label_map]).replace_classes(layers)
-            uncertainties.insert(0, (proposed_uncertainty, REASONS["proposed"]))
-        uncertainty, reason = max(uncertainties, key=lambda pair: pair[0], default=(0.0, ""))
-        return layers, uncertainty, reason
+            uncertainties.insert(0, _Uncertainty(proposed_uncertainty, REASONS["proposed"]))
+        worst = max(uncertainties, key=lambda uncertainty: uncertainty.value, default=_Uncertainty(0.0, reason=""))
+        return layers, worst.value, worst.reason
 
-    def _blend_directions(self, frame: int, labels: Collection[int]) -> tuple[dict[int, Array], list[dict[str, float]]]:
-        """Return the probability [H,W] of each given class that reaches a frame, and each track's uncertainties."""
-        probabilities: dict[int, Array] = {}
-        track_uncertainties = []
-        for track in (track for track in self.plan.tracks if track[0] in labels):
-            origins = self.plan.list_track_starts(track, frame)
-            estimates = [side for origin in origins if (side := self._estimate_from(origin, frame)) is not None]
+    def _find_tracked_labels(self, frame: int, known_labels: Collection[int]) -> set[int]:
+        """Return the classes whose masks on a frame come from SAM 2, and not from a trained model or a person."""
+        labels = set(known_labels) - self.plan.proposed
+        keyframe = self.plan.keyframes.get(frame)
+        if keyframe is None:
+            return labels
+        # On a keyframe, SAM 2 also outlines the boxes and clicks of a proposed class. A *settled* class is outlined by
+        # hand or marked absent.
+        return (labels | keyframe.annotated_labels) - keyframe.settled
+
+    def _blend_tracks(self, frame: int, labels: Collection[int]) -> Iterator[_BlendedTrack]:
+        """Yield the blend of both directions for each track of these classes that reaches a frame."""
+        for track in self.plan.tracks:
+            label, _ = track
+            if label not in labels:
+                continue
+            estimates = self._list_estimates(track, frame)
             if not estimates:
                 continue
-            weights = np.array([1 / max(side.distance, 1) for side in estimates], np.float32)
+            weights = np.array([1 / max(estimate.distance, 1) for estimate in estimates], np.float32)
             weights /= weights.sum()
-            probability = np.tensordot(weights, [side.probability for side in estimates], 1)
-            probabilities[track[0]] = np.maximum(probability, probabilities.get(track[0], 0))
-            track_uncertainties.append(_estimate_dice_losses(estimates, weights))
-        return probabilities, track_uncertainties
+            probability = np.tensordot(weights, [estimate.probability for estimate in estimates], axes=1)
+            yield _BlendedTrack(label, probability, _estimate_uncertainty(estimates, weights))
 
-    def _stack_classes(self, probabilities: dict[int, Array]) -> list[Array]:
-        """Threshold the probabilities into a stack of label maps. Overlaps follow the drawn order, then probability."""
-        masks = [(probability > 0.5) * np.uint8(label) for label, probability in probabilities.items()]
-        if len(masks) < 2:
-            return masks or [np.zeros(self.size, np.uint8)]
-        stack = np.stack(masks)
-        overlaps = np.count_nonzero(stack, axis=0) > 1
-        # Ranks are integers and probabilities lie in [0, 1], so the probability decides only between equal ranks.
-        scores = [probability[overlaps] + self.plan.ranks.get(label, 0) for label, probability in probabilities.items()]
-        order = np.argsort(-np.stack(scores), axis=0, kind="stable")
-        stack[:, overlaps] = np.take_along_axis(stack[:, overlaps], order, axis=0)
-        return list(stack)
+    def _list_estimates(self, track: Track, frame: int) -> list[_DirectionEstimate]:
+        """Return a track's estimates on a frame: at most one from each direction."""
+        estimates = [self._estimate_from(start, frame) for start in self.plan.list_track_starts(track, frame)]
+        return [estimate for estimate in estimates if estimate is not None]
 
-    def _estimate_from(self, origin: TrackStart, frame: int) -> _DirectionEstimate | None:
+    def _estimate_from(self, start: TrackStart, frame: int) -> _DirectionEstimate | None:
         """Return a track's mask as propagated from one keyframe; None if that keyframe contributes nothing."""
-        keyframe = origin.keyframe
+        keyframe = start.keyframe
         distance = abs(frame - keyframe.frame)
-        sources = origin.sources
+        tracks = start.matching_tracks  # the keyframe's objects that stand for the track
         if distance == 0:  # on the keyframe itself, only the objects that have a box or clicks need SAM 2's mask
-            sources = tuple(track for track in sources if track in keyframe.prompted_tracks)
-        if not sources:
+            tracks = tuple(track for track in tracks if track in keyframe.prompted_tracks)
+        if not tracks:
             return None
-        object_indices = [keyframe.present.index(source) for source in sources]
-        result = self.load_result(keyframe.frame, origin.direction, distance)
-        presence_probabilities, predicted_ious = result.scores[object_indices].T
-        probability = result.probability(object_indices, self.size)
+        result = self.load_result(keyframe.frame, start.direction, distance)
+        rows = [keyframe.present.index(track) for track in tracks]  # the result has a row for each present track
+        presence_probabilities, predicted_ious = result.scores[rows].T
         return _DirectionEstimate(
-            probability, distance, float(presence_probabilities.max()), float(predicted_ious.min())
+            probability=result.probability(rows, self.size),
+            distance=distance,
+            presence_probability=float(presence_probabilities.max()),
+            predicted_iou=float(predicted_ious.min()),
         )
 
+    def _stack_classes(self, probability_by_label: dict[int, Array]) -> list[Array]:
+        """Threshold the probabilities into one label map [H,W] for each class.
 
-def _estimate_dice_losses(estimates: list[_DirectionEstimate], weights: Array) -> dict[str, float]:
-    """Return the uncertainty signals of one track's mask, each as the fraction of Dice that it suggests is lost.
+        Where classes overlap, the maps are sorted so that the first has the top class: the one that the user drew on
+        top (it has the higher rank in the plan), or else the more probable one.
+        """
+        label_maps = [(probability > 0.5) * np.uint8(label) for label, probability in probability_by_label.items()]
+        if not label_maps:
+            return [np.zeros(self.size, np.uint8)]
+        if len(label_maps) == 1:
+            return label_maps
+        stack = np.stack(label_maps)
+        overlaps = np.count_nonzero(stack, axis=0) > 1
+        # Ranks are integers and probabilities lie in [0, 1], so the probability decides only between equal ranks.
+        priorities = [
+            probability[overlaps] + self.plan.ranks.get(label, 0) for label, probability in probability_by_label.items()
+        ]
+        top_first = np.argsort(-np.stack(priorities), axis=0, kind="stable")  # [classes, overlapping pixels]
+        stack[:, overlaps] = np.take_along_axis(stack[:, overlaps], top_first, axis=0)
+        return list(stack)
 
-    ``unsure`` is SAM 2's predicted IoU, converted to 1 - Dice. ``lost`` is the probability that the object is absent.
-    Of the signals in ``benchmarks/review.py``, only these two beat the distance from a drawn frame on every clip.
+
+def _estimate_uncertainty(estimates: list[_DirectionEstimate], weights: Array) -> _Uncertainty:
+    """Return the uncertainty of one track's mask from two signals, each an estimate of 1 - Dice.
+
+    ``unsure`` comes from SAM 2's predicted IoU, and ``lost`` is its probability that the object is absent. Of the
+    signals in ``benchmarks/review.py``, only these two beat the distance from a keyframe on every clip.
     """
-    present = float(weights @ [estimate.presence_probability for estimate in estimates])
+    presence = float(weights @ [estimate.presence_probability for estimate in estimates])
     iou = float(weights @ [estimate.predicted_iou for estimate in estimates])
-    return {"unsure": 1 - 2 * iou / (1 + iou), "lost": 1 - present}
+    dice = 2 * iou / (1 + iou)
+    signals = {"unsure": 1 - dice, "lost": 1 - presence}
+    strongest = max(signals, key=lambda name: signals[name])
+    return _Uncertainty(combine_uncertainties(signals), REASONS[strongest])

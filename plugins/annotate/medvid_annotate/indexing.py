@@ -108,7 +108,7 @@ def mark_new_classes_unknown(project: Project, num_old_classes: int, num_classes
             if stored is None:
                 continue
             drawing, source_digest = stored
-            if drawing.mask is not None:
+            if drawing.label_map is not None:
                 store.write_drawing(frame, drawing.convert_to_marks(range(1, num_old_classes + 1)), source_digest)
         if store.record_file.exists():
             record = store.record()

@@ -1,6 +1,6 @@
 """Combine a frame's two manual annotations: the one in the user's source files, and the one drawn in the project.
 
-The project's drawing lies on top, object by object (see `Drawing.merge_over`). For example::
+The project's drawing lies on top, object by object (see `merge_drawings`). For example::
 
     source files    an outline of class 1, and an outline of class 2
     project         a corrected outline of class 1
@@ -8,8 +8,10 @@ The project's drawing lies on top, object by object (see `Drawing.merge_over`). 
 """
 
 from medvid_annotate.drawings import Drawing
+from medvid_annotate.drawings.hashes import hash_drawing
+from medvid_annotate.drawings.layering import complete_drawing
+from medvid_annotate.drawings.merge import merge_drawings, replace_prompts_with_outlines
 from medvid_annotate.layers import Size
-from medvid_annotate.plan import hash_drawing
 from medvid_annotate.store import StoredDrawing
 from medvid_standard.annotated import AnnotatedFolder
 
@@ -27,9 +29,9 @@ def merge_with_source(stored: StoredDrawing | None, source: Drawing, folder: Ann
     project_drawing = stored.drawing
     has_source_changed = hash_drawing(source) != stored.source_digest
     if has_source_changed:  # it may have gained outlines since the frame was drawn in the project
-        project_drawing = project_drawing.replace_prompts_with_outlines(source)
-    merged = project_drawing.merge_over(source_as_marks)
+        project_drawing = replace_prompts_with_outlines(project_drawing, outlines_from=source)
+    merged = merge_drawings(upper=project_drawing, lower=source_as_marks)
     project_adds_nothing = merged is source_as_marks
     if project_adds_nothing:
         return source_alone
-    return merged.complete(len(folder.classes), size) if source.is_complete else merged
+    return complete_drawing(merged, len(folder.classes), size) if source.is_complete else merged

@@ -6,7 +6,8 @@ marked absent there, so that it needs no prediction. A class that has a box or a
 """
 
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.plan import Keyframe, PropagationPlan
+from medvid_annotate.keyframes import Keyframe
+from medvid_annotate.plan import PropagationPlan
 from medvid_annotate.project import Project
 
 

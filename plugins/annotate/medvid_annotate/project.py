@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.abandoned import remove_abandoned
 from medvid_annotate.drawings import Drawing
+from medvid_annotate.drawings.hashes import hash_drawing
 from medvid_annotate.layers import Size
 from medvid_annotate.merging import merge_with_source
 from medvid_annotate.model import Sam2Loader
-from medvid_annotate.plan import hash_drawing
 from medvid_annotate.proposals import Proposal
 from medvid_annotate.review import CachedReview
 from medvid_annotate.sources import DrawingLoaders

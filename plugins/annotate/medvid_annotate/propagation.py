@@ -21,12 +21,14 @@ from itertools import repeat
 from pathlib import Path
 
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.drawings.hashes import hash_drawing
 from medvid_annotate.editing import adopt_edits, update_keyframes
 from medvid_annotate.final_masks import derive_mask, find_planned_coverage, read_predicted
+from medvid_annotate.frame_reader import BufferedFrameReader
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
-from medvid_annotate.plan import PropagationPlan, hash_drawing
+from medvid_annotate.plan import PropagationPlan
 from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
 from medvid_annotate.reviewing import write_review
@@ -38,14 +40,8 @@ from medvid_annotate.staleness import (
     have_video_files_changed,
     is_current,
 )
-from medvid_annotate.tracking import (
-    BufferedFrameReader,
-    PassReader,
-    TrackingResult,
-    count_pass_frames,
-    track_objects,
-    write_pass,
-)
+from medvid_annotate.tracking import track_objects
+from medvid_annotate.tracking_results import PassReader, TrackingResult, count_pass_frames, write_pass
 from medvid_core.arrays import Array
 from medvid_core.errors import StoppedError
 

@@ -21,12 +21,16 @@ from medvid.prediction.windows import Windows
 from medvid.runs.weights import hash_weights
 from medvid_annotate.review import estimate_dice_loss
 from medvid_annotate.store import VideoStore
-from medvid_annotate.tracking import read_arrays, write_arrays
+from medvid_annotate.tracking_results import read_arrays, write_arrays
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.errors import ConfigError, DataError, join_truncated, raise_if_unavailable
 from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
+
+_BACKGROUND = 0
+_NO_MATCH = 0
+"""The label of a model's class that the project lacks. Its pixels become background."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +40,7 @@ class Proposal:
     Attributes:
         file: holds each frame's mask, in the model's class indices, and its uncertainty.
         model: a hash of the model.
-        labels: the label in the project of each of the model's classes; 0 leaves a class out.
+        labels: the table from the model's class indices to the project's labels.
     """
 
     file: Path
@@ -62,16 +66,16 @@ class Proposal:
 
 
 class Proposer:
-    """A trained model whose classes are matched with those of a folder. A folder without classes gets the model's.
+    """A trained model whose classes are matched with those of a project. A project without classes gets the model's.
 
     Args:
         run: the model's run, file or cross-validation.
-        folder: the output folder.
+        folder: the project's output folder, which holds its list of classes.
         earlier_proposals: the proposals that the folder already holds.
 
     Attributes:
         identity: a hash of the model.
-        labels: the label in the folder of each of the model's classes; 0 leaves a class out.
+        labels: the table from the model's class indices to the project's labels.
         notes: messages for the user.
         quality: the estimated mask quality of the latest proposal; None if the model estimates none.
         normalisation_summary: the test-time normalisation of the latest video, see `Adaptation.summary`.
@@ -85,34 +89,30 @@ class Proposer:
         output = find_mask_output(self._predictor.info.outputs)
         if output is None:
             raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
+        self.identity = hash_weights(self._predictor.model)
         self.quality: Quality | None = None
         self.normalisation_summary = ""
-        self.identity = hash_weights(self._predictor.model)
-        names = list(name_foreground_classes(output.classes).values())
+
+        model_classes = list(name_foreground_classes(output.classes).values())
         if not folder.classes:
-            folder.classes = list(names)
-            folder.added_classes = list(names)
-            folder.save()
-        earlier_labels = [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
-        self.labels = _match_classes(names, folder, earlier_labels)
+            _adopt_classes(folder, model_classes)
+        earlier_tables = [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
+        class_labels = _match_classes(model_classes, folder, earlier_tables)
+
         self.notes = list(self._predictor.cautions(decides=False))
-        is_single_unmatched_class = len(names) == len(folder.classes) == 1 and not self.labels[1]
-        if is_single_unmatched_class:
-            self.labels[1] = 1
-            self.notes.append(f"The model's only class, {names[0]}, is taken for {folder.classes[0]}.")
-        if not any(self.labels):
+        both_have_one_class = len(model_classes) == 1 and len(folder.classes) == 1
+        if both_have_one_class and class_labels == [_NO_MATCH]:
+            class_labels = [1]
+            self.notes.append(f"The model's only class, {model_classes[0]}, is taken for {folder.classes[0]}.")
+        if all(label == _NO_MATCH for label in class_labels):
             raise ConfigError(
-                f"{run} predicts {join_truncated(names)}, "
+                f"{run} predicts {join_truncated(model_classes)}, "
                 f"but the classes here are {join_truncated(folder.classes)}. Rename the classes, "
                 "or give a new folder as --out."
             )
-        self._predictor.write_lineage(folder.path)
-        if extra_classes := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
-            self.notes.append(
-                f"This project has no class for the model's {join_truncated(extra_classes)}, which is ignored."
-            )
-        if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
-            self.notes.append(f"The model does not know {join_truncated(missing)}, which its masks therefore lack.")
+        self.labels = [_BACKGROUND, *class_labels]
+        self._predictor.write_lineage(folder.path)  # records the patients on which the model was trained
+        self.notes += _describe_unmatched_classes(model_classes, class_labels, folder.classes)
 
     def is_unfamiliar(self, case: Case) -> bool:
         """Return whether a video is out of the model's training distribution."""
@@ -124,35 +124,75 @@ class Proposer:
         Raises:
             DataError: the video cannot be read.
         """
-        videos = self._predictor.open([replace(drop_masks(case), targets={}, points={})])
-        (prepared,) = videos
-        write_arrays(store.proposal_file, self._segment(prepared, videos.windows))
+        unlabelled_case = replace(drop_masks(case), targets={}, points={})
+        opened = self._predictor.open([unlabelled_case])
+        (preprocessed_case,) = opened
+        write_arrays(store.proposal_file, self._segment(preprocessed_case, opened.windows))
 
     def _segment(self, case: Case, windows: Windows) -> Iterator[tuple[Array, Array]]:
-        """Yield each frame's mask, and its uncertainty: the expected Dice loss, averaged over the classes."""
-        class_indices = [value for value, label in enumerate(self.labels) if label]
-        for block in self._predictor.masks(case, windows):
+        """Yield each frame's mask and its uncertainty. This also updates `quality` and `normalisation_summary`."""
+        for block in self._predictor.masks(case, windows):  # a block is a run of consecutive frames
             self.quality = block.quality
             self.normalisation_summary = block.adaptation.summary
-            for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
-                foreground_maps = maps[class_indices] if len(maps) > 1 else maps
-                yield mask, np.array(np.mean([estimate_dice_loss(probability) for probability in foreground_maps]))
+            for (_, mask), probabilities in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
+                yield mask, self._estimate_uncertainty(probabilities)
+
+    def _estimate_uncertainty(self, probabilities: Array) -> Array:
+        """Return the expected Dice loss of a frame's probabilities [C,H,W], averaged over the matched classes."""
+        has_background_channel = len(probabilities) > 1  # a binary model has only the foreground's
+        if has_background_channel:
+            matched_channels = [channel for channel, label in enumerate(self.labels) if label != _NO_MATCH]
+            probabilities = probabilities[matched_channels]
+        return np.array(np.mean([estimate_dice_loss(probability) for probability in probabilities]))
 
 
-def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier_labels: Sequence[Sequence[int]]) -> list[int]:
-    """Return the label in a folder of the background and of each class of a model; 0 for a class that it lacks.
+def _adopt_classes(folder: AnnotatedFolder, model_classes: Sequence[str]) -> None:
+    folder.classes = list(model_classes)
+    folder.added_classes = list(model_classes)
+    folder.save()
 
-    A class keeps the label that earlier proposals of this model gave it, whatever it is called now. The others are
-    matched by their name, or else by a name that they had before.
+
+def _match_classes(
+    model_classes: Sequence[str], folder: AnnotatedFolder, earlier_tables: Sequence[Sequence[int]]
+) -> list[int]:
+    """Return the project's label for each foreground class of a model, or `_NO_MATCH`.
+
+    A class gets the first of these labels that no earlier rule has given to another class:
+
+    1. the label that an earlier proposal of this model gave it, whatever the project calls that class now;
+    2. the label of the project's class with the same name;
+    3. the label of the project's class that had this name before it was renamed.
     """
-    former = match_names(names, folder.renamed_classes)
-    by_former_name = [
-        folder.find_label(folder.renamed_classes[former[name]]) if name in former else 0 for name in names
-    ]
-    by_name = list(folder.match_labels(names).values())
-    labels = [0] * len(names)
-    for candidates in (*(proposal_labels[1:] for proposal_labels in earlier_labels), by_name, by_former_name):
-        used_labels = set(labels)
-        free_candidates = [0 if candidate in used_labels else candidate for candidate in candidates]
-        labels = [label or candidate for label, candidate in zip(labels, free_candidates, strict=True)]
-    return [0, *labels]
+    by_earlier_proposal = [table[1:] for table in earlier_tables]  # without the background
+    by_name = list(folder.match_labels(model_classes).values())
+    by_former_name = _match_former_names(model_classes, folder)
+
+    labels = [_NO_MATCH] * len(model_classes)
+    for candidates in (*by_earlier_proposal, by_name, by_former_name):
+        taken_labels = set(labels)
+        for index, (label, candidate) in enumerate(zip(labels, candidates, strict=True)):
+            if label == _NO_MATCH and candidate not in taken_labels:
+                labels[index] = candidate
+    return labels
+
+
+def _match_former_names(model_classes: Sequence[str], folder: AnnotatedFolder) -> list[int]:
+    """Return for each class of a model the label of the project's class that once had its name, or `_NO_MATCH`."""
+    new_name_by_former = folder.renamed_classes
+    former_names = match_names(model_classes, new_name_by_former)
+    labels = {name: folder.find_label(new_name_by_former[former]) for name, former in former_names.items()}
+    return [labels.get(name, _NO_MATCH) for name in model_classes]
+
+
+def _describe_unmatched_classes(
+    model_classes: Sequence[str], class_labels: Sequence[int], project_classes: Sequence[str]
+) -> list[str]:
+    """Return notes on the classes that only the model has, and on those that only the project has."""
+    only_in_model = [name for name, label in zip(model_classes, class_labels, strict=True) if label == _NO_MATCH]
+    only_in_project = [name for label, name in enumerate(project_classes, 1) if label not in class_labels]
+    notes = []
+    if only_in_model:
+        notes.append(f"This project has no class for the model's {join_truncated(only_in_model)}, which is ignored.")
+    if only_in_project:
+        notes.append(f"The model does not know {join_truncated(only_in_project)}, which its masks therefore lack.")
+    return notes

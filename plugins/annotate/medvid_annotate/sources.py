@@ -6,130 +6,166 @@
 2. The masks of a segmentation data set. For a video that has them, they replace the first kind.
 3. A file of prompts. It adds only the objects that a frame's other annotation lacks.
 
-Only what a person annotated becomes a keyframe. Pixels are loaded on demand, so each frame gets a loader function.
+A *drawing* is the manual annotation of one frame, and that frame is a *keyframe*. Only what a person annotated becomes
+one. Pixels are loaded on demand, so each keyframe gets a loader function. ``folder`` is the project's output folder,
+which knows the paths of the source files and lists the classes. A class's *label* is its position there, from 1.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from medvid.prediction.colours import name_foreground_classes
 from medvid_annotate.drawings import Drawing, ObjectMark
-from medvid_annotate.layers import Size
-from medvid_core.data.cases import UNLABELLED, Case, Index, Point
+from medvid_annotate.drawings.merge import merge_drawings
+from medvid_annotate.shapes import ShapeConverter
+from medvid_core.arrays import Array
+from medvid_core.data.cases import UNLABELLED, Case, Index
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError
 from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
-from medvid_standard.annotations import AnnotatedVideo, Clicks, RotatedBox, Shape
 
-DrawingLoaders = dict[int, Callable[[], Drawing | None]]
-"""Maps a frame to a function that loads its drawing on demand, or returns None if the frame turns out to have none."""
+if TYPE_CHECKING:
+    from medvid_standard.prompts.read import Prompt
+
+DrawingLoader = Callable[[], Drawing | None]
+"""Loads the drawing of a frame, or returns None if the frame turns out to have none."""
+DrawingLoaders = dict[int, DrawingLoader]
+"""The loader of each keyframe of a video, by frame index."""
 
 
 def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, DrawingLoaders]:
-    """Return the drawing loaders of each case, by its id. Their classes are added to ``folder.classes``.
+    """Return the drawing loaders of each case, by its id.
 
-    A folder of images that were extracted from one of the videos is added to ``skipped``, with the reason, unless the
-    project already has it as a video.
+    Args:
+        folder: the output folder. The classes of the sources are added to ``folder.classes``.
+        index: the cases of the input.
+        skipped: receives, by case id, the reason why a case is not a video of its own: it is a folder of images that
+            were extracted from another video.
 
     Raises:
         DataError: a file is damaged or does not fit its video.
     """
     loaders_by_case = _read_annotation_files(folder, index, skipped)
-    loaders_by_case |= _list_mask_keyframes(folder, index)
+    loaders_by_case |= _read_data_set_masks(folder, index)
     cases = [case for case in index.cases if case.case_id in loaders_by_case]
     for case_id, prompts in folder.read_prompts(cases).items():
         folder.source_class_names |= {folder.classes[prompt.label - 1] for prompt in prompts}
-        for frame in {prompt.frame for prompt in prompts}:
-            frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
-            loaders = loaders_by_case[case_id]
-            loaders[frame] = partial(_load_prompt_drawing, frame_prompts, len(folder.classes), loaders.get(frame))
+        loaders_by_case[case_id] = _add_prompts(loaders_by_case[case_id], prompts, len(folder.classes))
     return loaders_by_case
 
 
-def _read_annotation_files(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, DrawingLoaders]:
-    """Return loaders for the files of an annotation tool, by case id, and register their classes.
+def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
+    """Add a source's missing classes to the end of the folder's list, and return the label of each name."""
+    project_names = _respell_classes(folder, names)
+    folder.classes += [name for name in names if project_names[name] not in folder.classes]
+    folder.source_class_names |= set(project_names.values())
+    if len(folder.classes) >= UNLABELLED:
+        raise DataError(f"Masks can hold at most {UNLABELLED - 1} classes. Choose some with dataset.classes=[…].")
+    return {name: folder.classes.index(project_name) + 1 for name, project_name in project_names.items()}
 
-    Without such files, every case of the index gets an empty entry. With them, a case that they do not cover gets one
-    only if it is a video of the project already, or is ``skipped``.
+
+def _respell_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, str]:
+    """Return the project's name for each class of a source.
+
+    If the project has "nodule", then the source's "Nodule" is that class, unless the source has both spellings.
     """
+    project_names = {name: name for name in names}
+    for name, label in folder.match_labels(names).items():
+        has_match = label != 0
+        if has_match and name not in folder.classes:
+            matching_name = folder.classes[label - 1]
+            if matching_name not in names:
+                project_names[name] = matching_name
+    return project_names
+
+
+# -- 1. The files of an annotation tool --------------------------------------------------------------------------------
+
+
+def _read_annotation_files(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, DrawingLoaders]:
+    """Return loaders for the files of an annotation tool, by case id, and register their classes."""
     videos = folder.read_annotations(skipped)
-    if videos is None:
+    if videos is None:  # there are no such files
         return {case.case_id: {} for case in index.cases}
+    # A case that the files do not cover is left out, unless the project already has it, or it is skipped.
     project_case_ids = [entry["case_id"] for entry in folder.videos.values()]
     loaders_by_case: dict[str, DrawingLoaders] = {case_id: {} for case_id in (*project_case_ids, *skipped)}
     for video in videos:
         labels = _register_classes(folder, video.annotation.classes)
-        loaders_by_case[video.case.case_id] = _list_annotated_keyframes(video, labels)
+        converter = ShapeConverter(video, labels)
+        loaders_by_case[video.case.case_id] = {
+            frame: partial(converter.load_drawing, frame) for frame in converter.list_keyframes()
+        }
     return loaders_by_case
 
 
-def _list_mask_keyframes(folder: AnnotatedFolder, index: Index) -> dict[str, DrawingLoaders]:
+# -- 2. The masks of a segmentation data set ---------------------------------------------------------------------------
+
+
+def _read_data_set_masks(folder: AnnotatedFolder, index: Index) -> dict[str, DrawingLoaders]:
     """Return loaders for the manual masks of a segmentation data set, by case id, and register its classes."""
-    output = find_mask_output(index.outputs)
-    if output is None:
+    mask_output = find_mask_output(index.outputs)
+    if mask_output is None:
         return {}
-    names = name_foreground_classes(output.classes)
-    labels = _register_classes(folder, list(names.values()))
-    label_mapping = np.arange(256, dtype=np.uint8)  # from the data set's labels to the project's
-    label_mapping[list(names)] = [labels[name] for name in names.values()]
-    keyframes: dict[str, DrawingLoaders] = {}
-    for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
-        frames = range(case.frames) if case.labelled is None else case.labelled
-        keyframes[case.case_id] = {frame: partial(_load_mask_drawing, case, frame, label_mapping) for frame in frames}
-    return keyframes
+    name_by_mask_value = name_foreground_classes(mask_output.classes)
+    labels = _register_classes(folder, list(name_by_mask_value.values()))
+    label_mapping = np.arange(256, dtype=np.uint8)  # from the data set's mask values to the project's labels
+    for mask_value, name in name_by_mask_value.items():
+        label_mapping[mask_value] = labels[name]
+
+    loaders_by_case: dict[str, DrawingLoaders] = {}
+    for case in index.cases:
+        if "mask" not in case.streams:
+            continue
+        manual_case = case.drop_model_labels()
+        frames = range(manual_case.frames) if manual_case.labelled is None else manual_case.labelled
+        loaders_by_case[case.case_id] = {
+            frame: partial(_load_mask_drawing, manual_case, frame, label_mapping) for frame in frames
+        }
+    return loaders_by_case
 
 
-def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
-    """Add missing classes to the end of the folder's list, and return the label of each name."""
-    # If the project has "nodule", then "Nodule" is an alias of it, unless `names` has both spellings.
-    matches = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
-    aliases = {name: match for name, match in matches.items() if name not in folder.classes and match not in names}
-    folder.classes += [name for name in names if name not in (*aliases, *folder.classes)]
-    folder.source_class_names |= {aliases.get(name, name) for name in names}
-    if len(folder.classes) >= UNLABELLED:
-        raise DataError(f"Masks can hold at most {UNLABELLED - 1} classes. Choose some with dataset.classes=[…].")
-    return {name: folder.classes.index(aliases.get(name, name)) + 1 for name in names}
+def _load_mask_drawing(case: Case, frame: int, label_mapping: Array) -> Drawing | None:
+    masks = read_masks(case.streams["mask"], [frame], image_size(case.streams["video"]))
+    label_map = label_mapping[masks[0]]
+    return None if (label_map == UNLABELLED).all() else Drawing(label_map=label_map)
 
 
-def _load_mask_drawing(case: Case, frame: int, label_mapping: np.ndarray[Any, Any]) -> Drawing | None:
-    mask = label_mapping[read_masks(case.streams["mask"], [frame], image_size(case.streams["video"]))[0]]
-    return None if (mask == UNLABELLED).all() else Drawing(mask=mask)
+# -- 3. A file of prompts: boxes, clicks or masks of single objects ----------------------------------------------------
 
 
-def _load_prompt_drawing(
-    prompts: Sequence[Any], num_classes: int, load_existing: Callable[[], Drawing | None] | None
-) -> Drawing:
+def _add_prompts(loaders: DrawingLoaders, prompts: Sequence[Prompt], num_classes: int) -> DrawingLoaders:
+    """Return a video's loaders, with those of the prompted frames replaced by ones that add the prompts."""
+    prompt_loaders: DrawingLoaders = {}
+    for frame in {prompt.frame for prompt in prompts}:
+        frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
+        prompt_loaders[frame] = partial(_load_prompt_drawing, frame_prompts, num_classes, loaders.get(frame))
+    return loaders | prompt_loaders
+
+
+def _load_prompt_drawing(prompts: Sequence[Prompt], num_classes: int, load_existing: DrawingLoader | None) -> Drawing:
     """Return a frame's existing drawing, extended by the prompts for the objects that it lacks."""
     prompt_drawing = _convert_prompts(prompts, num_classes)
     existing = load_existing() if load_existing else None
     if existing is None:
         return prompt_drawing
-    merged = existing.merge_over(prompt_drawing)
-    # The merge drops the prompts of classes that the frame already annotates. One that lies beside the existing
-    # outlines marks another object of the class, and is added back.
+    merged = merge_drawings(upper=existing, lower=prompt_drawing)
+    # The merge drops the boxes and clicks of the classes that the frame already annotates. Those that lie beside the
+    # existing outlines mark other objects of the class, and are added back.
+    prompted_labels = merged.prompted_labels
+    dropped_prompts = [mark for mark in prompt_drawing.marks if mark.is_prompt and mark.label not in prompted_labels]
     merged_marks = merged.all_marks()
-    prompted_labels = {mark.label for mark in merged.marks if mark.is_prompt}
-    new_objects = (
-        mark
-        for mark in prompt_drawing.marks
-        if mark.is_prompt and mark.label not in prompted_labels and not mark.is_redundant_with(merged_marks)
-    )
-    return Drawing((*merged.marks, *new_objects), merged.mask)
+    new_objects = [mark for mark in dropped_prompts if not mark.is_redundant_with(merged_marks)]
+    return Drawing((*merged.marks, *new_objects), merged.label_map)
 
 
-def _convert_prompts(prompts: Sequence[Any], num_classes: int) -> Drawing:
+def _convert_prompts(prompts: Sequence[Prompt], num_classes: int) -> Drawing:
     """Convert a frame's prompts to a drawing. It is fully annotated if the prompts have a mask for every class."""
-    marks = tuple(
-        ObjectMark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
-        if prompt.mask is None
-        else ObjectMark(prompt.label, mask=prompt.mask)
-        for prompt in prompts
-    )
+    marks = tuple(_convert_prompt(prompt) for prompt in prompts)
     outlines = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
     if len(outlines) != num_classes:
         return Drawing(marks)
@@ -140,164 +176,7 @@ def _convert_prompts(prompts: Sequence[Any], num_classes: int) -> Drawing:
     return Drawing(marks, label_map)
 
 
-# -- The shapes that an annotation tool exported -----------------------------------------------------------------------
-
-
-def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> DrawingLoaders:
-    """Return the frames on which a person drew or ended a track; not those that the tool or a model filled in."""
-    frames = video.annotation.frames
-    tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
-    instance_ids = {track: number for number, track in enumerate(tracks, 1)}
-    track_ends = _find_track_ends(video, labels, instance_ids)
-    converter = _ShapeConverter(video, labels, instance_ids, track_ends)
-    manual_frames = {frame for frame in frames if _is_annotated_manually(video, frame)}
-    return {frame: partial(converter.load_drawing, frame) for frame in sorted({*manual_frames, *track_ends})}
-
-
-def _is_annotated_manually(video: AnnotatedVideo, frame: int) -> bool:
-    """Return whether a person drew on a frame that the annotation file lists, or annotated it as empty."""
-    if shapes := video.annotation.frames[frame]:
-        return any(shape.origin == "drawn" for shape in shapes)
-    return frame not in video.annotation.empty_by_model
-
-
-def _find_track_ends(
-    video: AnnotatedVideo, labels: Mapping[str, int], instance_ids: Mapping[tuple[str, str], int]
-) -> dict[int, list[ObjectMark]]:
-    """Return, by frame, a mark of absence for each object whose track ended on the frame before."""
-    frames = video.annotation.frames
-    shown_frames = video.annotation.shown_frames
-    track_ends: dict[int, list[ObjectMark]] = {}
-    for frame, shapes in frames.items():
-        next_frame = frame + 1
-        was_shown_to_annotator = shown_frames is None or next_frame in shown_frames
-        if next_frame >= video.case.frames or not was_shown_to_annotator:
-            continue
-        next_tracks = {(shape.label, shape.track) for shape in frames.get(next_frame, ())}
-        for shape in shapes:
-            track = (shape.label, shape.track)
-            # A gap in a track means that the object has gone only if the tool interpolates every frame.
-            is_interpolated_track = shape.origin == "interpolated" and track in instance_ids
-            if is_interpolated_track and track not in next_tracks and shape.label in labels:
-                absence = ObjectMark(labels[shape.label], instance_ids[track], stays_away=True)
-                track_ends.setdefault(next_frame, []).append(absence)
-    return track_ends
-
-
-@dataclass(frozen=True)
-class _ShapeConverter:
-    """Converts the shapes that an annotation tool exported for one video to drawings.
-
-    Attributes:
-        video: the video and its shapes.
-        labels: the project's label of each class, by name. Shapes of other classes are ignored.
-        instance_ids: the instance id of each object, by its class name and the tool's track id.
-        track_ends: the result of `_find_track_ends`.
-    """
-
-    video: AnnotatedVideo
-    labels: Mapping[str, int]
-    instance_ids: Mapping[tuple[str, str], int]
-    track_ends: Mapping[int, Sequence[ObjectMark]]
-
-    def load_drawing(self, frame: int) -> Drawing | None:
-        """Return the drawing of a frame; None if nothing is annotated on it."""
-        annotation = self.video.annotation
-        shapes = [shape for shape in annotation.frames.get(frame, ()) if shape.label in self.labels]
-        try:
-            manual_shapes = [shape for shape in shapes if shape.origin == "drawn"]
-            manual_marks = _attach_clicks_to_boxes([self._convert(shape) for shape in manual_shapes])
-            marks = [mark for mark in manual_marks if not mark.is_redundant_with(manual_marks)]
-            marks += self._list_interpolated_prompts(shapes, manual_marks)
-            # The frame is fully annotated, with all else as background, if no object is left to the model.
-            is_complete = (
-                frame in annotation.frames
-                and not any(mark.is_prompt for mark in marks)
-                and all(self._is_redundant(shape, manual_marks) for shape in shapes if shape.origin != "drawn")
-            )
-            mask = self._render_label_map(frame) if is_complete else None
-        except DataError as error:
-            raise DataError(f"{annotation.file}, frame {frame}: {error}") from error
-        marks += self.track_ends.get(frame, ())
-        return Drawing(tuple(marks), mask) if marks or mask is not None else None
-
-    def _convert(self, shape: Shape) -> ObjectMark:
-        instance_id = self.instance_ids.get((shape.label, shape.track), 0)
-        return _convert_shape(shape, self.labels[shape.label], instance_id, self.video.size)
-
-    def _is_redundant(self, shape: Shape, manual_marks: Sequence[ObjectMark]) -> bool:
-        """Return whether a shape is only a box or clicks on an object that a person has outlined."""
-        return not shape.is_outline and self._convert(shape).is_redundant_with(manual_marks)
-
-    def _list_interpolated_prompts(
-        self, shapes: Sequence[Shape], manual_marks: Sequence[ObjectMark]
-    ) -> list[ObjectMark]:
-        """Return the boxes and clicks, interpolated by the tool, that are needed to keep their objects tracked.
-
-        An outline without an instance id stands for its whole class. Without these prompts, it would end the tracking
-        of the class's other objects.
-        """
-        labels_without_id = {mark.label for mark in manual_marks if mark.mask is not None and not mark.object}
-        prompts = [self._convert(shape) for shape in shapes if shape.origin == "interpolated" and not shape.is_outline]
-        return [
-            mark
-            for mark in _attach_clicks_to_boxes(prompts)
-            if mark.label in labels_without_id and not mark.is_redundant_with(manual_marks)
-        ]
-
-    def _render_label_map(self, frame: int) -> np.ndarray[Any, Any]:
-        """Rasterise the outlines of a frame to uint8 [H,W], with the project's labels."""
-        class_indices = self.video.annotation.mask(frame, self.video.size, ("background", *self.labels))
-        label_mapping = np.full(256, UNLABELLED, np.uint8)
-        label_mapping[: len(self.labels) + 1] = (0, *self.labels.values())
-        return label_mapping[class_indices]
-
-
-def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> ObjectMark:
-    """Convert a tool's shape to a mark. Tools put (0, 0) at the first pixel's corner, and marks at its centre."""
-
-    height, width = size
-
-    def to_pixel_centre(x: float, y: float) -> Point:
-        return min(max(x - 0.5, 0.0), width - 1.0), min(max(y - 0.5, 0.0), height - 1.0)
-
-    geometry = shape.geometry
-    if isinstance(geometry, RotatedBox):
-        box = geometry.upright()
-        return ObjectMark(
-            label, instance_id, box=(*to_pixel_centre(box.left, box.top), *to_pixel_centre(box.right, box.bottom))
-        )
-    if isinstance(geometry, Clicks):
-        points = tuple(to_pixel_centre(*point) for point in (*geometry.inside, *geometry.outside))
-        positive = tuple(index < len(geometry.inside) for index in range(len(points)))
-        return ObjectMark(label, instance_id, points=points, positive=positive)
-    return ObjectMark(label, instance_id, mask=geometry.rasterise(size))
-
-
-def _attach_clicks_to_boxes(marks: Sequence[ObjectMark]) -> list[ObjectMark]:
-    """Add clicks to the box that they belong to: that of their object, or else one of their class around them."""
-    joined = [mark for mark in marks if not mark.points]
-    for clicks in (mark for mark in marks if mark.points):
-        for index, mark in enumerate(joined):
-            if _do_clicks_belong_to(clicks, mark):
-                points = mark.points + clicks.points
-                joined[index] = replace(mark, points=points, positive=mark.positive + clicks.positive)
-                break
-        else:
-            joined.append(clicks)
-    return joined
-
-
-def _do_clicks_belong_to(clicks: ObjectMark, mark: ObjectMark) -> bool:
-    """Return whether clicks are for the same object as another box or other clicks."""
-    if not mark.is_prompt or mark.track != clicks.track:
-        return False
-    has_instance_id = bool(mark.object)
-    are_all_negative = not any(clicks.positive)
-    if has_instance_id or are_all_negative:
-        return True
-    if mark.box is None:
-        return False
-    left, top, right, bottom = mark.box
-    x, y = clicks.points[0]
-    return left <= x <= right and top <= y <= bottom
+def _convert_prompt(prompt: Prompt) -> ObjectMark:
+    if prompt.mask is not None:
+        return ObjectMark(prompt.label, mask=prompt.mask)
+    return ObjectMark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)

@@ -14,7 +14,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid_annotate import propagation, tracking
+from medvid_annotate import frame_reader, propagation
 from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.editing import set_drawing
@@ -161,7 +161,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     )
     assert np.array_equal(sum(propagation.preview_mask(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     set_drawing(project, "a", 2, clicks)
-    set_drawing(project, "a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
+    set_drawing(project, "a", 9, Drawing(label_map=np.zeros(SIZE, np.uint8)))
     assert propagation.propagate_video(project, "a")
     assert [frame for frame, origin in enumerate(list_mask_origins(project, "a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
@@ -171,7 +171,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
         "the object is lost",
     )
     with pytest.raises(DataError, match="a, frame 3: there is no class 2"):
-        set_drawing(project, "a", 3, Drawing(mask=truth(3)))
+        set_drawing(project, "a", 3, Drawing(label_map=truth(3)))
     for frame in (2, 9):
         set_drawing(project, "a", frame, None)
     assert propagation.propagate_video(project, "a")
@@ -371,10 +371,12 @@ def test_bad_input_gets_a_sentence_and_loses_nothing(data, stand_in, capsys):
 
 
 def test_frames_are_read_in_rising_blocks_on_the_way_back(data, monkeypatch):
-    reads, read = [], tracking.read_images
-    monkeypatch.setattr(tracking, "_BLOCK_BYTES", 5 * 3 * SIZE[0] * SIZE[1])
-    monkeypatch.setattr(tracking, "read_images", lambda source, frames: reads.append(frames) or read(source, frames))
-    frames = tracking.BufferedFrameReader(
+    reads, read = [], frame_reader.read_images
+    monkeypatch.setattr(frame_reader, "_BLOCK_BYTES", 5 * 3 * SIZE[0] * SIZE[1])
+    monkeypatch.setattr(
+        frame_reader, "read_images", lambda source, frames: reads.append(frames) or read(source, frames)
+    )
+    frames = frame_reader.BufferedFrameReader(
         open_project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1)
     )
     assert all(np.array_equal(frames(n)[..., 0] > 0, truth(n) > 0) for n in range(11, -1, -1))

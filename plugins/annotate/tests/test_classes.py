@@ -61,7 +61,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
         outline_in_a_file(videos)
     project = open_project(videos)
     if drawn_in == "the page":
-        set_drawing(project, "a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
+        set_drawing(project, "a", 0, Drawing(label_map=paint(left=add_class(project, "left"))))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
@@ -71,7 +71,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert str(case.notes[-1]).startswith("The class right has not been annotated")
     project = open_project(project.out)
     assert is_current(project, "a")
-    set_drawing(project, "a", 4, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 4, Drawing(label_map=paint(left=1, right=2)))
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
     assert np.array_equal(read_masks(case.streams["mask"], [4])[0], paint(left=1))
@@ -166,7 +166,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
 
 def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     add_class(project, "inner")
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=2), hidden_layers=(paint(left=1),)))
     propagation.propagate_video(project, "a")
     editor = Editor(project)
     seen = {label: layer["whole"] for label, layer in enumerate(editor.frame(0, 3)["layers"], 1)}
@@ -179,7 +179,7 @@ def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
 
 
 def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(project):
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=1)))
     propagation.propagate_video(project, "a")
     add_class(project, "right")
     Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
@@ -190,7 +190,7 @@ def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(proje
 
 def test_a_painted_file_keeps_what_its_picture_covers(project):
     add_class(project, "inner")
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=2), hidden_layers=(paint(left=1),)))
     Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_path("a", 0))
     delete_class(project, 2)
     assert np.array_equal(read_final_mask(project, "a", 0)[0], paint(left=1, right=1))
@@ -198,7 +198,7 @@ def test_a_painted_file_keeps_what_its_picture_covers(project):
 
 def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
     for frame in (0, 3):
-        set_drawing(project, "a", frame, Drawing(mask=paint(left=1)))
+        set_drawing(project, "a", frame, Drawing(label_map=paint(left=1)))
     propagation.propagate_video(project, "a")
     stand_in.seen.clear()
     editor = Editor(project)
@@ -241,10 +241,10 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
     project = open_project(tmp_path / "videos")
     add_class(project, "left")
     for video in project.videos:
-        set_drawing(project, video, 0, Drawing(mask=paint(left=1)))
+        set_drawing(project, video, 0, Drawing(label_map=paint(left=1)))
     add_class(project, "right")
     for video in ("v0", "v6"):
-        set_drawing(project, video, 0, Drawing(mask=paint(left=1, right=2)))
+        set_drawing(project, video, 0, Drawing(label_map=paint(left=1, right=2)))
     main(["annotate", str(project.out)])
     main(["data", "check", str(project.out), "--out", str(tmp_path / "check")])
     said = " ".join("".join(capsys.readouterr()).split())
@@ -261,7 +261,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
 
 def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     add_class(project, "right")
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=1, right=2)))
     set_drawing(project, "a", 2, Drawing((ObjectMark(1, points=((4, 4),), positive=(True,)),)))
     propagation.propagate_video(project, "a")
     before = (project.out / "drawn" / "a" / "000000.json").read_bytes()
@@ -282,7 +282,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
 
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     add_class(project, "right")
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=1, right=2)))
     propagation.propagate_video(project, "a")
     with monkeypatch.context() as patch:
         patch.setattr(VideoStore, "write_mask", lambda *_: 1 / 0)
@@ -300,7 +300,7 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
 
 
 def test_renaming_changes_only_the_name(project):
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=1)))
     propagation.propagate_video(project, "a")
     rename_class(project, 1, "nodule")
     assert is_current(open_project(project.out), "a")
@@ -320,7 +320,7 @@ def test_a_class_of_the_users_files_is_changed_there(videos):
 
 def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
     outline_in_a_file(videos)
-    set_drawing(open_project(videos), "a", 3, Drawing(mask=paint(right=1)))
+    set_drawing(open_project(videos), "a", 3, Drawing(label_map=paint(right=1)))
     file = videos / "annotations.xml"
     file.write_text(file.read_text("utf-8").replace('"left"', '"Left"'))
     assert open_project(videos).classes == ("left",)
@@ -335,16 +335,16 @@ def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
 
 
 def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
-    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=255)))
-    set_drawing(project, "a", 3, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(label_map=paint(left=1, right=255)))
+    set_drawing(project, "a", 3, Drawing(label_map=paint(left=1)))
     Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
     add_class(project, "vessel")
     propagation.propagate_video(project, "a")
     assert [frame for frame, origin in enumerate(list_mask_origins(project, "a")) if origin == "drawn"] == [0, 3]
     assert np.array_equal(read_final_mask(project, "a", 0)[0], paint(left=1, right=255))
     delete_class(project, 2)
-    assert np.array_equal(project.drawing("a", 0).mask, paint(left=1, right=255))
-    assert np.array_equal(project.drawing("a", 3).mask, paint(right=1))
+    assert np.array_equal(project.drawing("a", 0).label_map, paint(left=1, right=255))
+    assert np.array_equal(project.drawing("a", 3).label_map, paint(right=1))
 
 
 def test_saved_pictures_are_no_video_of_their_own(tmp_path):

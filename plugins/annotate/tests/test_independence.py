@@ -15,7 +15,7 @@ from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_annotate.staleness import is_current
-from medvid_annotate.tracking import write_arrays
+from medvid_annotate.tracking_results import write_arrays
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 

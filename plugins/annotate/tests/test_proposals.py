@@ -68,7 +68,7 @@ def annotate(videos, *words):
 def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, capsys):
     project, own = open_project(videos), square(0).astype(np.uint8)
     add_class(project, "Square")
-    set_drawing(project, "drawn", 0, Drawing(mask=own))
+    set_drawing(project, "drawn", 0, Drawing(label_map=own))
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert [bool(project.proposal(name)) for name in BRIGHTNESS] == [True, True, False]
     assert all(np.array_equal(read_final_mask(project, "faint", frame)[0], square(frame)) for frame in range(3))
@@ -88,9 +88,12 @@ def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, ca
 def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(videos, tmp_path, stand_in):
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert project.classes == ("square",)
-    set_drawing(project, "clear", 0, Drawing(mask=np.zeros(SIZE, np.uint8)))
+    set_drawing(project, "clear", 0, Drawing(label_map=np.zeros(SIZE, np.uint8)))
     set_drawing(
-        project, "clear", 2, Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),))
+        project,
+        "clear",
+        2,
+        Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), mask_to_correct=square(2)),)),
     )
     project = annotate(videos)
     assert [int(read_final_mask(project, "clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
@@ -125,8 +128,8 @@ def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(vide
     for name in ("vessel", "square"):
         add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
-    set_drawing(project, "clear", 0, Drawing(mask=square(0) * np.uint8(2)))
-    set_drawing(project, "faint", 0, Drawing(mask=square(0) * np.uint8(1)))
+    set_drawing(project, "clear", 0, Drawing(label_map=square(0) * np.uint8(2)))
+    set_drawing(project, "faint", 0, Drawing(label_map=square(0) * np.uint8(1)))
     set_drawing(project, "drawn", 0, Drawing((ObjectMark(2, mask=square(0)),)))
     project = annotate(videos)
     cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}

@@ -19,7 +19,9 @@ MASK = rectangle(10, 10, 40, 50)
 def click(mask, answer, *clicks):
     """Return the corrected mask, and what SAM 2 was asked."""
     asked = []
-    mark = ObjectMark(1, points=tuple(each[:2] for each in clicks), positive=tuple(c[2] for c in clicks), corrects=mask)
+    mark = ObjectMark(
+        1, points=tuple(each[:2] for each in clicks), positive=tuple(c[2] for c in clicks), mask_to_correct=mask
+    )
     return refine(mark, lambda hints: asked.extend(hints) or [answer] * len(hints)), asked
 
 

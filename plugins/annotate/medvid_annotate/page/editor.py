@@ -22,6 +22,8 @@ from medvid.prediction.colours import palette, to_hex
 from medvid_annotate import propagation, proposing
 from medvid_annotate.classes import add_class, build_label_mapping, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.drawings.hashes import hash_drawing, hash_prompt
+from medvid_annotate.drawings.layering import complete_drawing, renumber_drawing
 from medvid_annotate.layers import Size
 from medvid_annotate.page.edits import Edit, withdraw_click
 from medvid_annotate.page.frame_cache import PageFrameCache
@@ -31,7 +33,6 @@ from medvid_annotate.page.saving import save_data_set
 from medvid_annotate.page.timeline import describe_status
 from medvid_annotate.page.videos import PageVideos
 from medvid_annotate.page.worker import PropagationWorker, describe_error
-from medvid_annotate.plan import hash_drawing, hash_prompt
 from medvid_annotate.project import Project
 from medvid_annotate.tracking import VagueClickError
 from medvid_core.errors import DataError
@@ -256,8 +257,8 @@ class Editor:
         def renumber(drawing: Drawing, size: Size) -> Drawing | None:
             if num_classes == 0:
                 return None
-            renumbered = drawing.renumber(label_mapping)
-            return None if renumbered is None else renumbered.complete(num_classes, size)
+            renumbered = renumber_drawing(drawing, label_mapping)
+            return None if renumbered is None else complete_drawing(renumbered, num_classes, size)
 
         self._convert_history(renumber)
         self._last_deletion_revision = self._videos.revision

@@ -1,6 +1,8 @@
 """The editing tools of the page: how a click, a box, a stroke or a button changes the drawing of a frame.
 
 `Editor` builds a `Canvas` with the present state of the frame, and `Canvas.apply_edit` returns the new `Drawing`.
+A *drawing* is the manual annotation of a frame. It has a *mark* for each object: an *outline* (a binary mask), a
+*prompt* (a box or clicks, from which SAM 2 finds the outline), or an empty mark, which says that the object is absent.
 
 ================  ==============================================================================
 tool              effect on the chosen class
@@ -17,12 +19,15 @@ The page has (0, 0) at the corner of the first pixel, whereas an `ObjectMark` ha
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 import msgspec
 
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.drawings.layering import remove_class, replace_outlines
+from medvid_annotate.drawings.marks import Box
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_core.arrays import Array
@@ -40,7 +45,8 @@ class Edit(msgspec.Struct):
         label: the chosen class, from 1.
         path: the click, two corners of the box, or the stroke.
         radius: of the brush.
-        seen: label → the run lengths of the mask that the page displayed; empty for a class that was unlabelled.
+        seen: by label, the run-length encoding of the mask that the page displayed. The list is empty if the class had
+            no mask at all, not even a blank one.
         revision: the project's revision when the page loaded this frame.
         tab: identifies the browser tab.
     """
@@ -60,7 +66,7 @@ class Canvas:
 
     Attributes:
         project_drawing: what was drawn on it in this project.
-        merged_drawing: that, merged with the annotation in the user's source files.
+        merged_drawing: the ``project_drawing``, merged with the annotation in the user's source files.
         settled: the classes that are outlined or marked absent, so that they need no prediction.
         layers: all its classes, manual or predicted, as the page shows them.
         aspect: width over height of a pixel.
@@ -81,11 +87,16 @@ class Canvas:
         return height, width
 
     @property
+    def all_labels(self) -> range:
+        """The labels of the project's classes."""
+        return range(1, self.num_classes + 1)
+
+    @property
     def outlined(self) -> set[int]:
-        """The classes that have an outline or are settled, and have neither a box nor a click."""
-        marks = self.merged_drawing.all_marks() if self.merged_drawing else ()
-        prompted_labels = {mark.label for mark in marks if mark.is_prompt}
-        return ({mark.label for mark in marks if mark.mask is not None} - prompted_labels) | self.settled
+        """The classes whose displayed masks are manual: the settled ones, and those with outlines but no prompt."""
+        drawing = self.merged_drawing or Drawing()
+        labels_with_outline = {mark.label for mark in drawing.all_marks() if mark.mask is not None}
+        return (labels_with_outline - drawing.prompted_labels) | self.settled
 
     def apply_edit(self, edit: Edit) -> Drawing | None:
         """Return the project's drawing of the frame after an edit; None if nothing is left.
@@ -93,19 +104,21 @@ class Canvas:
         Raises:
             DataError: the tool cannot be used like this.
         """
-        if not {edit.label, *edit.seen} <= set(range(1, self.num_classes + 1)):
+        if not {edit.label, *edit.seen}.issubset(self.all_labels):
             raise DataError("There is no such class. Reload the page.")
         if len(edit.path) < _MIN_PATH_POINTS.get(edit.tool, 0):
             raise DataError(f"The tool {edit.tool} needs a position on the frame.")
-        if edit.tool == "accept":
-            return self._accept(edit)
-        if edit.tool == "clear":
-            if self.project_drawing is None:
-                return None
-            return self.project_drawing.convert_to_marks(range(1, self.num_classes + 1)).without(edit.label)
-        if edit.tool in ("inside", "outside", "box"):
-            return self._add_prompt(edit)
-        return self._paint(edit)
+        match edit.tool:
+            case "inside" | "outside" | "box":
+                return self._add_prompt(edit)
+            case "nothing":
+                return self._mark_absent(edit)
+            case "clear":
+                return self._clear(edit)
+            case "accept":
+                return self._accept(edit)
+            case _:
+                return self._paint(edit)
 
     def is_additive(self, edit: Edit) -> bool:
         """Return whether an edit preserves all that is drawn, so that it cannot conflict with another tab's edit."""
@@ -113,84 +126,126 @@ class Canvas:
             return edit.label in self.outlined
         return edit.tool in ("inside", "outside")
 
-    def _restore_displayed_masks(self, edit: Edit) -> ClassLayers:
-        """Return the layers with the predicted masks as the page displayed them; propagation may have changed them."""
-        layers = self.layers
-        for label, runs in edit.seen.items():
-            is_other_unlabelled_class = not runs and label != edit.label
-            if label in self.outlined or is_other_unlabelled_class:
-                continue
-            seen = from_runs(runs, self.size)
-            layers = layers.erase(label, ~seen & (self.layers.label_map == label))
-            layers = layers.merge_over(ClassLayers.from_masks({label: seen}, self.size))
-        return layers
-
-    def _accept(self, edit: Edit) -> Drawing | None:
-        """Accept the displayed masks, even empty ones, as manual annotations. An unlabelled class stays as it is."""
-        labels = {label for label, runs in edit.seen.items() if runs}
-        if not labels:
-            raise DataError("This frame has no mask to accept yet. Mark the object, or follow it from another frame.")
-        if labels <= self.settled:
-            return self.project_drawing
-        return self._outline_classes(self._restore_displayed_masks(edit), labels - self.settled)
-
-    def _paint(self, edit: Edit) -> Drawing:
-        """Change the outline of one class. The brush covers other classes, and the eraser uncovers them."""
-        layers = self._restore_displayed_masks(edit)
-        if edit.tool == "nothing":
-            return self._outline_classes(layers.erase(edit.label), {edit.label})
-        stroke_mask = rasterise_stroke(edit.path, edit.radius, self.size, self.aspect)
-        if not stroke_mask.any():
-            raise DataError("This stroke lies beside the frame.")
-        apply = layers.erase if edit.tool == "eraser" else layers.paint
-        return self._outline_classes(apply(edit.label, stroke_mask), {edit.label})
-
-    def _outline_classes(self, layers: ClassLayers, labels: set[int]) -> Drawing:
-        """Return a drawing with these layers' outlines of ``labels``. It is complete once every class is settled."""
-        if len(labels | self.settled) == self.num_classes:
-            objects = (self.merged_drawing or Drawing()).list_instance_marks()
-            untouched = tuple(mark for mark in objects if mark.label not in labels)
-            return Drawing(untouched, layers.label_map, covered=layers.stack[1:])
-        drawing = (self.project_drawing or Drawing()).convert_to_marks(range(1, self.num_classes + 1))
-        return drawing.with_layers(layers, labels | drawing.find_outlined_or_absent(self.num_classes))
+    # -- The tools -----------------------------------------------------------------------------------------------------
 
     def _add_prompt(self, edit: Edit) -> Drawing:
-        """Add a click to the nearest object of the class, or else let it correct the model's mask.
-
-        A box goes to the object that it touches, or is a new one.
-        """
-        current_mask = self._restore_displayed_masks(edit).find_full_mask(edit.label)
-        if edit.label in self.outlined and current_mask.any():
+        """Add a box or a click to one of the class's prompts, or start a new prompt with it."""
+        displayed_mask = self._restore_displayed_masks(edit).find_full_mask(edit.label)
+        if edit.label in self.outlined and displayed_mask.any():
             raise DataError(
                 "This outline is drawn, so clicks do not replace it. Correct it with brush and eraser, or choose "
                 '"Nothing here" to start again.'
             )
-        all_marks = self.merged_drawing.marks if self.merged_drawing else ()
-        marks = [mark for mark in all_marks if mark.label == edit.label]
-        # The gesture's rectangle in the coordinates of a mark. For a click, both corners are the same.
-        x, y = (coordinate - 0.5 for coordinate in edit.path[0])
-        end_x, end_y = (coordinate - 0.5 for coordinate in edit.path[-1])
-        box = (x, y, end_x, end_y)
-        prompts = [mark for mark in marks if mark.is_prompt]
-        nearest = min(prompts, key=lambda mark: _measure_distance(mark, *box), default=None)
+        class_marks = [mark for mark in (self.merged_drawing or Drawing()).marks if mark.label == edit.label]
+        rectangle = _find_rectangle(edit)
+        old_prompt = _find_prompt_to_change(class_marks, rectangle, must_touch=edit.tool == "box")
         if edit.tool == "box":
-            if nearest and _measure_distance(nearest, *box) > 0:
-                nearest = None  # a box that does not touch the nearest object marks a new one
-            new_mark = replace(nearest or ObjectMark(edit.label), box=box, corrects=None)
+            new_prompt = replace(old_prompt or ObjectMark(edit.label), box=rectangle, mask_to_correct=None)
         else:
-            new_mark = _add_click(nearest or _start_clicked_mark(edit, current_mask), (x, y), edit.tool == "inside")
-        # The empty mark of "Nothing here" is kept. Without it, the outline that it hides would come back from the
-        # user's source files.
-        other_marks = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
+            x, y, _, _ = rectangle
+            clicked_mark = old_prompt or _start_clicked_mark(edit, displayed_mask)
+            new_prompt = _add_click(clicked_mark, (x, y), is_positive=edit.tool == "inside")
+
+        # The empty mark of "Nothing here", which has no instance id, is kept. Without it, the outline that it hides
+        # would come back from the user's source files.
+        other_marks = [mark for mark in class_marks if mark is not old_prompt]
+        kept_marks = [mark for mark in other_marks if mark.is_present or not mark.has_instance_id]
         drawing = self.project_drawing or Drawing()
-        other_classes = (mark for mark in drawing.marks if mark.label != edit.label)
-        return replace(drawing, marks=(*other_classes, *other_marks, new_mark))
+        marks_of_other_classes = [mark for mark in drawing.marks if mark.label != edit.label]
+        return replace(drawing, marks=(*marks_of_other_classes, *kept_marks, new_prompt))
+
+    def _paint(self, edit: Edit) -> Drawing:
+        """Change the outline of one class. The brush covers other classes, and the eraser uncovers them."""
+        layers = self._restore_displayed_masks(edit)
+        stroke = rasterise_stroke(edit.path, edit.radius, self.size, self.aspect)
+        if not stroke.any():
+            raise DataError("This stroke lies beside the frame.")
+        layers = layers.erase(edit.label, stroke) if edit.tool == "eraser" else layers.paint(edit.label, stroke)
+        return self._outline_classes(layers, {edit.label})
+
+    def _mark_absent(self, edit: Edit) -> Drawing:
+        layers = self._restore_displayed_masks(edit).erase(edit.label)
+        return self._outline_classes(layers, {edit.label})
+
+    def _clear(self, edit: Edit) -> Drawing | None:
+        if self.project_drawing is None:
+            return None
+        return remove_class(self.project_drawing.convert_to_marks(self.all_labels), edit.label)
+
+    def _accept(self, edit: Edit) -> Drawing | None:
+        """Accept the displayed masks, even blank ones, as manual annotations. A class without a mask stays as it is."""
+        displayed_labels = {label for label, runs in edit.seen.items() if runs}
+        if not displayed_labels:
+            raise DataError("This frame has no mask to accept yet. Mark the object, or follow it from another frame.")
+        predicted_labels = displayed_labels - self.settled
+        if not predicted_labels:
+            return self.project_drawing
+        return self._outline_classes(self._restore_displayed_masks(edit), predicted_labels)
+
+    # -- Steps that the tools share ------------------------------------------------------------------------------------
+
+    def _restore_displayed_masks(self, edit: Edit) -> ClassLayers:
+        """Return the layers with the predicted masks as the page displayed them; propagation may have changed them."""
+        layers = self.layers
+        for label, runs in edit.seen.items():
+            is_other_class_without_mask = not runs and label != edit.label
+            if label in self.outlined or is_other_class_without_mask:
+                continue
+            displayed_mask = from_runs(runs, self.size)
+            gained_since = (self.layers.label_map == label) & ~displayed_mask
+            layers = layers.erase(label, gained_since)
+            # The pixels that the class has lost since come back below the other classes.
+            layers = layers.merge_over(ClassLayers.from_masks({label: displayed_mask}, self.size))
+        return layers
+
+    def _outline_classes(self, layers: ClassLayers, labels: set[int]) -> Drawing:
+        """Return the project's drawing in which the masks that ``layers`` has of ``labels`` are manual outlines."""
+        settles_all_classes = len(labels | self.settled) == self.num_classes
+        if settles_all_classes:  # one label map then annotates the frame, and marks are needed only for instance ids
+            instance_marks = (self.merged_drawing or Drawing()).list_instance_marks()
+            unchanged_marks = tuple(mark for mark in instance_marks if mark.label not in labels)
+            return Drawing(unchanged_marks, layers.label_map, hidden_layers=layers.stack[1:])
+        drawing = (self.project_drawing or Drawing()).convert_to_marks(self.all_labels)
+        # The earlier outlines are taken from the layers too, since the edit may have covered or uncovered them.
+        return replace_outlines(drawing, layers, labels | drawing.find_outlined_or_absent(self.num_classes))
 
 
-def _start_clicked_mark(edit: Edit, current_mask: Array) -> ObjectMark:
+def _find_rectangle(edit: Edit) -> Box:
+    """Return the two ends of a gesture in the coordinates of a mark. For a click, both corners are the same."""
+    left, top = edit.path[0]
+    right, bottom = edit.path[-1]
+    return left - 0.5, top - 0.5, right - 0.5, bottom - 0.5
+
+
+def _find_prompt_to_change(marks: Sequence[ObjectMark], rectangle: Box, must_touch: bool) -> ObjectMark | None:
+    """Return the prompt that is nearest to a gesture; None if the gesture marks a new object."""
+    prompts = [mark for mark in marks if mark.is_prompt]
+    if not prompts:
+        return None
+    nearest = min(prompts, key=lambda prompt: _measure_distance(prompt, rectangle))
+    if must_touch and _measure_distance(nearest, rectangle) > 0:
+        return None
+    return nearest
+
+
+def _measure_distance(prompt: ObjectMark, rectangle: Box) -> float:
+    """Return the distance from a rectangle to the bounding box of a prompt's box and positive clicks."""
+    points = prompt.positive_points
+    if prompt.box:
+        points += [prompt.box[:2], prompt.box[2:]]
+    if not points:  # it has only negative clicks
+        points = list(prompt.points)
+    xs, ys = zip(*points, strict=True)
+    left, top, right, bottom = rectangle
+    horizontal_gap = max(min(xs) - right, left - max(xs), 0)
+    vertical_gap = max(min(ys) - bottom, top - max(ys), 0)
+    return math.hypot(horizontal_gap, vertical_gap)
+
+
+def _start_clicked_mark(edit: Edit, displayed_mask: Array) -> ObjectMark:
     """Return an empty mark for the first click on a class. It corrects the displayed mask, if there is one."""
-    if current_mask.any():
-        return ObjectMark(edit.label, corrects=current_mask)
+    if displayed_mask.any():
+        return ObjectMark(edit.label, mask_to_correct=displayed_mask)
     if edit.tool == "outside":
         raise DataError("There is no outline yet. Click inside the object first, or drag a box around it.")
     return ObjectMark(edit.label)
@@ -207,13 +262,6 @@ def withdraw_click(drawing: Drawing, mark: ObjectMark) -> Drawing | None:
         marks[marks.index(mark)] = replace(mark, points=mark.points[:-1], positive=mark.positive[:-1])
     else:
         marks.remove(mark)
-    return replace(drawing, marks=tuple(marks)) if marks or drawing.mask is not None else None
-
-
-def _measure_distance(mark: ObjectMark, left: float, top: float, right: float, bottom: float) -> float:
-    """Return the distance from a rectangle to the bounding box of a mark's box and positive clicks."""
-    points = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
-    if mark.box:
-        points += [mark.box[:2], mark.box[2:]]
-    xs, ys = zip(*(points or mark.points), strict=True)
-    return math.hypot(max(min(xs) - right, left - max(xs), 0), max(min(ys) - bottom, top - max(ys), 0))
+    if not marks and drawing.label_map is None:
+        return None
+    return replace(drawing, marks=tuple(marks))

@@ -14,13 +14,13 @@ from typing import Any
 
 from medvid_annotate import propagation
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.drawings.hashes import hash_drawing, hash_prompt
 from medvid_annotate.final_masks import read_predicted
 from medvid_annotate.page.edits import Canvas
 from medvid_annotate.page.history import FrameLocation
 from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.videos import PageVideos
 from medvid_annotate.page.worker import PropagationWorker
-from medvid_annotate.plan import hash_drawing, hash_prompt
 from medvid_core.arrays import Array
 
 Json = dict[str, Any]

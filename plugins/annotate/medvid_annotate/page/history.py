@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.plan import hash_drawing
+from medvid_annotate.drawings.hashes import hash_drawing
 
 MAX_UNDO_STEPS = 50
 """The number of edits that one tab can undo."""
