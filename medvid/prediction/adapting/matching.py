@@ -142,11 +142,6 @@ class NormalisationCandidate:
         )
 
     @property
-    def warp(self) -> Warp | None:
-        """The transform of the frames in `adaptation`; None if they stay as they are."""
-        return _build_warp(self.info, self.appearance, self._corrections) if self._corrections else None
-
-    @property
     def stride(self) -> int:
         """The stride at which the video is read."""
         # The model's stride is kept for vector streams, such as stored optical flow, which link neighbouring frames;

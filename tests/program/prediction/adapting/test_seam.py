@@ -191,7 +191,8 @@ def test_points_prompts_and_flow_follow_the_adaptation(quarters, monkeypatch):
     with as_case(frames) as case:
         flow = Source(reader="json:read_flow", kind="vector", options=masks.shape[1:])
         case = replace(case, streams={**case.streams, "flow": flow})
-        moved = read_stream(match_video(predictor.info, case).warp.wrap_streams(case, ["flow"])["flow"], [0])
+        with_flow = replace(predictor.info, clip=replace(predictor.info.clip, streams=("video", "flow")))
+        moved = read_stream(match_video(with_flow, case).adaptation.streams["flow"], [0])
     assert moved[0, :, 48, 64] == pytest.approx(affine[:2, :2].numpy() @ (3, 1), abs=1e-4)
 
 
