@@ -74,14 +74,14 @@ def tools(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_rare_structure_is_trained_on_and_tested(medvid, tools, tmp_path, seed):
+def test_a_rare_structure_is_trained_on_and_tested(medvid, tools, tmp_path, seed, assert_mentions):
     """Two of eight patients have it: one trains, the other tests; none is left to validate on, which is told."""
     words = ("--data", tools, "dataset.classes=[background,grasper,clip]", f"split.seed={seed}")
     medvid(*QUICK, *words, "--out", tmp_path / "run")
     parts = parts_of(tmp_path / "run")
     assert len({"clip2", "clip5"} & set(parts["train"])) == len({"clip2", "clip5"} & set(parts["test"])) == 1
-    said = "no validation case holds mask: clip: the best weights are chosen without it. Add patients who have it"
-    assert said in record_of(tmp_path / "run")["notes"]
+    (note,) = [note for note in record_of(tmp_path / "run")["notes"] if "mask: clip" in note]
+    assert_mentions(note, "validation", "mask: clip", "best weights", "Add patients")
 
 
 @pytest.mark.slow

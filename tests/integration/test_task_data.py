@@ -342,7 +342,7 @@ def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(
     (said,) = [note for note in record_of(tmp_path / "run")["notes"] if "alarm thresholds" in note]
     assert_mentions(said, "stall", "(test)", "sensitivity-at-95-specificity and detection-delay", "optimistic")
     assert record_of(tmp_path / "run")["alarm_thresholds"] == {}
-    assert "Alarm thresholds of stall" in (tmp_path / "run" / "report.html").read_text("utf-8")
+    assert "alarm thresholds of stall" in (tmp_path / "run" / "report.html").read_text("utf-8").lower()
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "again")
     assert said in json.loads((tmp_path / "again" / "summary.json").read_text("utf-8"))["notes"]
     medvid("--model", "cnn-mamba", *words, "metrics=[frame-auroc]", "--out", tmp_path / "other")

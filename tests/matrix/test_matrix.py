@@ -92,5 +92,5 @@ def test_a_metric_without_anything_to_measure_is_named(runner, tmp_path):
     run = medvid.train("cnn", None, [*QUICK, *words, "metrics=[auto,c-index]"], out=tmp_path / "run")
     for scored in (run, medvid.evaluate(run)):
         (note,) = (note for note in scored.notes if "is not reported" in note)
-        assert note.startswith("c-index ")
+        assert "c-index is not reported" in note
     assert "Concordance of" in note

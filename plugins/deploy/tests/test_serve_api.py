@@ -8,6 +8,7 @@ import gzip
 import io
 import json
 import os
+import re
 import shutil
 import threading
 import zipfile
@@ -215,7 +216,8 @@ def test_decisions_cautions_and_the_description_of_the_model(served):
     (decision,) = answer["decisions"]
     assert (decision["threshold"], round(decision["probability"], 3), decision["positive"]) == (0.8, 0.731, False)
     assert answer["cautions"] == model["cautions"] == [SYNTHETIC_WARNING]
-    assert answer["notes"] == ["it was calibrated on 9 cases"]
+    (note,) = answer["notes"]
+    assert re.search(r"\bit\b.*calibrated.* 9 cases\W*$", note)
     (output,) = model["outputs"]
     assert (output["task"], output["classes"], output["thresholds"]) == ("classification", ["a", "b"], cuts)
     assert (model["intended_use"], model["limits"]["frames"], model["prompts"]) == ("Research on adults.", 7, False)
@@ -448,7 +450,7 @@ def test_an_adapted_clip_gets_the_masks_of_predict_with_a_note_and_an_estimate(s
     answer = served(made.finder(), adapt=adapt)().json
     found = Predictor.load(made.finder())(clip, settings={"clip.adapt": adapt})
     assert np.array_equal(painted(answer), found.masks)
-    assert ["sector" in step for step in answer["adapted"]] == [True] * adapt
+    assert ["imaging area" in step for step in answer["adapted"]] == [True] * adapt
     assert answer["notes"] == list(found.notes)
     assert answer["quality"] == ({"estimated_dice": found.row["estimated_dice"], "doubt": None} if adapt else None)
 

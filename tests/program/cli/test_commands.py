@@ -148,8 +148,8 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     assert ids(tmp_path / "e") == [kept]
     said = capsys.readouterr().err
     assert "scoring  1 of 8 cases, split test\n" in said
-    assert f"note     1 test case(s) of the run are no longer there: {gone}\n" in said
-    assert re.search(r"note +1 case.* no split.*--split all.*: new\n", said)
+    assert re.search(rf"note +1 test case.* no longer there.*: {gone}\.\n", said)
+    assert re.search(r"note +1 case.* no split.*--split all.*: new\.\n", said)
     medvid("evaluate", run, "--data", copy, "--split", "all")
     (folder,) = run.glob("evaluation-*")
     assert folder.name == "evaluation-manifest-copy-all"

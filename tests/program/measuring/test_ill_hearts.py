@@ -297,4 +297,4 @@ def test_a_study_is_compared_by_its_biplane_value_and_unusable_cells_are_named(r
     assert compared.record["results"]["mae"] < 3
     notes = " ".join(compared.record["notes"])
     assert "4 cases in which EF (%) is not a possible" in notes
-    assert "not compared: age" in notes
+    assert any("not compared" in note and note.endswith(": age.") for note in compared.record["notes"])

@@ -162,7 +162,7 @@ def test_labels_of_videos_longer_than_a_clip_are_remarked_on():
     plain.medvid = SimpleNamespace(frames=3, stride=2)
     assert loss.check_training(plain, [frames, Case(**video, targets={"x": 0})]) == []
     (note,) = loss.check_training(plain, [weak])
-    assert re.match(r"x: .*up to 10 frames.*clip of 6 .*clip\.frames", note)
+    assert re.search(r"\bx\b.*up to 10 frames.*clip of 6 .*clip\.frames", note)
     plain.medvid = SimpleNamespace(frames=5, stride=2)
     assert loss.check_training(plain, [weak]) == []
 
