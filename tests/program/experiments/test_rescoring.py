@@ -302,7 +302,7 @@ def test_pooled_folds_are_mapped_and_say_so(steps):
     dice = [float(row["dice"]) for row in result.cases]
     assert dice == [float(row["dice"]) for row in of_folds]
     assert pooled(result)["dice"] == pytest.approx(np.mean(dice))
-    assert "scored on lv only" in (result.path / "cv.md").read_text("utf-8")
+    assert "only lv." in (result.path / "cv.md").read_text("utf-8")
 
 
 @pytest.fixture
