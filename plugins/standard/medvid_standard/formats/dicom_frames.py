@@ -165,7 +165,7 @@ def read_frames_metadata(dataset: Dataset, path: str, num_frames: int) -> tuple[
 
         # A position that is not the frame's own is that of the file's first frame. It is dropped if the frames are
         # different slices, which ``level`` then tells apart.
-        has_own_position = fields["position"] and _count_per_frame_groups(dataset) == num_frames
+        has_own_position = fields["position"] and count_per_frame_groups(dataset) == num_frames
         is_located = has_own_position or fields["level"] is not None
         if slice_levels:
             fields.update(level=slice_levels[index], position=())
@@ -201,7 +201,8 @@ def _read_file_fields(dataset: Dataset, path: str) -> dict[str, Any]:
     }
 
 
-def _count_per_frame_groups(dataset: Dataset) -> int:
+def count_per_frame_groups(dataset: Dataset) -> int:
+    """Return the number of frames that an enhanced multi-frame file describes one by one; 0 for other files."""
     return len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
 
 

@@ -123,7 +123,7 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
         size = (int(dataset.Rows), int(dataset.Columns))
         num_frames = int(dataset.get("NumberOfFrames") or 1)
         bits_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
-        num_described_frames = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+        num_described_frames = dicom_frames.count_per_frame_groups(dataset)
         has_wrong_count = num_described_frames not in (0, num_frames)
         has_more_frames_than_bytes = num_frames > file.size
         if has_wrong_count or has_more_frames_than_bytes:

@@ -161,11 +161,6 @@ def count_frames(dataset: Dataset) -> int:
     return int(dataset.get("NumberOfFrames") or 1)
 
 
-def count_per_frame_groups(dataset: Dataset) -> int:
-    """Return the number of frames that an enhanced multi-frame file describes one by one; 0 for other files."""
-    return len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
-
-
 @contextmanager
 def guard_reading(path: str) -> Iterator[None]:
     """Keep pydicom silent, and turn any failure into a `DataError` that quotes nothing of the file."""

@@ -21,7 +21,6 @@ from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.damage import REMEDY
 from medvid_standard.formats.dicom.opening import (
     count_frames,
-    count_per_frame_groups,
     describe_file,
     guard_reading,
     load_dataset,
@@ -134,7 +133,7 @@ def _read_header(path: str, file_size: int) -> _FileSummary:
     """Summarise a header without any cache. If the pixels are unreadable, the reason takes the place of the info."""
     with open_header(path) as (dataset, file):
         num_frames = count_frames(dataset)
-        num_described = count_per_frame_groups(dataset)
+        num_described = dicom_frames.count_per_frame_groups(dataset)
         if num_described > 1 and num_described != num_frames:
             raise DataError(
                 f"The {describe_file(path)} describes {num_described} frames, but its NumberOfFrames is {num_frames}. "

@@ -15,12 +15,12 @@ from medvid.media.files import FileVersion
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.dicom.opening import (
     count_frames,
-    count_per_frame_groups,
     describe_file,
     guard_reading,
     load_dataset,
     stat_dicom,
 )
+from medvid_standard.formats.dicom_frames import count_per_frame_groups
 from medvid_standard.formats.dicom_pixels import (
     Window,
     cine_window,
