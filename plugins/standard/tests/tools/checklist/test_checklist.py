@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from PIL import Image
 
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
+from medvid_standard.tools.checklist.facts.results import describe_mapping
 from medvid_standard.tools.checklist.items import list_items
 from medvid_standard.tools.checklist.write import read_study
 
@@ -137,3 +139,12 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert "no evaluation of the weights" in refused(
         "report", "next", "--checklist", "claim", "--evaluation", "external"
     )
+
+
+@pytest.mark.parametrize("ending", [".", ""])
+def test_a_unit_conversion_leaves_its_full_stop_to_the_checklist(ending):
+    conversion = "In 2 cases, size is converted from mm to cm"
+    output = {"classes": {}, "not_scored": {}, "units": [conversion + ending]}
+    evaluation = SimpleNamespace(name="external", record={"mapping": {"outputs": {"size": output}}})
+    *_, (statement, _file) = describe_mapping(SimpleNamespace(evaluations=[evaluation]))
+    assert statement == f"external: {conversion}"

@@ -103,7 +103,7 @@ def describe_mapping(evidence: RunEvidence) -> Facts:
                 StoredRun.SUMMARY,
             )
             for unit_conversion in output_mapping.get("units", ()):
-                yield f"{evaluation.name}: {unit_conversion}", StoredRun.SUMMARY
+                yield f"{evaluation.name}: {unit_conversion.removesuffix('.')}", StoredRun.SUMMARY
         if excluded := mapping.get("left_out"):
             yield f"{evaluation.name}: the mapping excluded {counted(len(excluded), 'video')}", StoredRun.SUMMARY
 
