@@ -79,7 +79,7 @@ def _warn_of_mixed_methods(column: str, methods: Sequence[str]) -> Iterator[str]
     counts = Counter(methods)
     if len(counts) > 1:
         listing = ", ".join(f"{count} {method}" for method, count in counts.most_common())
-        yield f"note     The method of measuring {column} varies: {listing}."
+        yield f"note     The values of {column} vary: {listing}."
 
 
 def _describe_classes(rows: Sequence[Cells]) -> str:
