@@ -1,6 +1,6 @@
 """Notes on the classes that a split lacks, such as::
 
-    no test case holds mask: lesion: the result says nothing about it. Hold out more patients (split.test)
+    No test case holds mask: lesion: the result says nothing about it. Hold out more patients (split.test).
 
 A class is named as ``output: class``. It is reported once, for the first of training, test and validation that lacks
 it. Training may lack the *optional* classes (`CaseContent.list_optional_classes`) without a note.

@@ -18,34 +18,33 @@ TEXTURE_CELLS = 64  # cells along a side of a cloth texture
 
 @dataclass(frozen=True, kw_only=True)
 class PersonAppearance:
-    """Build and clothes of one person.
+    """Build and clothes of one person. The names of the fields enter the fingerprints that runs store.
 
     Attributes:
         height_m: body height.
-        relative_width: width of the body relative to a slim one.
+        stout: width of the body relative to a slim one.
         skin, hair, shirt, trousers, shoes: colours in 0 to 1.
+        weave: pattern of the shirt, one of `PATTERNS`, and of the trousers.
         accent: second colour of the shirt's pattern.
-        shirt_pattern, trousers_pattern: each one of `PATTERNS`.
-        sleeve_length: fraction of the arm that the shirt covers: 0.5 to the elbow, 1 to the wrist.
-        trouser_length: fraction of the leg that the trousers cover: 0.5 to the knee, 1 to the foot.
-        hem_drop: how far the shirt hangs below the hip joint, in body heights.
+        sleeve: fraction of the arm that the shirt covers: 0.5 to the elbow, 1 to the wrist.
+        legs: fraction of the leg that the trousers cover: 0.5 to the knee, 1 to the foot.
+        hem: how far the shirt hangs below the hip joint, in body heights.
         long_hair: whether it reaches the neck.
-        seed: random seed of the textures.
+        seed: random seed of the weave.
     """
 
     height_m: float
-    relative_width: float
+    stout: float
     skin: Colour
     hair: Colour
     shirt: Colour
     accent: Colour
     trousers: Colour
     shoes: Colour
-    shirt_pattern: str
-    trousers_pattern: str
-    sleeve_length: float
-    trouser_length: float
-    hem_drop: float
+    weave: tuple[str, str]
+    sleeve: float
+    legs: float
+    hem: float
     long_hair: bool
     seed: int
 
@@ -59,18 +58,17 @@ def sample_appearance(rng: np.random.Generator, height_m: tuple[float, float] = 
     shirt, accent, trousers = (_sample_cloth_colour(rng) for _ in range(3))
     return PersonAppearance(
         height_m=float(rng.uniform(*height_m)),
-        relative_width=float(rng.uniform(0.92, 1.28)),
+        stout=float(rng.uniform(0.92, 1.28)),
         skin=_SKINS[int(rng.integers(len(_SKINS)))],
         hair=_HAIRS[int(rng.integers(len(_HAIRS)))],
         shirt=shirt,
         accent=accent,
         trousers=_scale_colour(trousers, 0.75),
         shoes=_scale_colour(_sample_cloth_colour(rng), float(rng.uniform(0.4, 1.1))),
-        shirt_pattern=str(rng.choice(PATTERNS)),
-        trousers_pattern=str(rng.choice(("plain", "plain", "plain", "blotches"))),
-        sleeve_length=float(rng.choice((0.42, 0.5, 1.0, 1.0))),
-        trouser_length=float(rng.choice((0.56, 1.0, 1.0, 1.0))),
-        hem_drop=float(rng.uniform(0.0, 0.05)),
+        weave=(str(rng.choice(PATTERNS)), str(rng.choice(("plain", "plain", "plain", "blotches")))),
+        sleeve=float(rng.choice((0.42, 0.5, 1.0, 1.0))),
+        legs=float(rng.choice((0.56, 1.0, 1.0, 1.0))),
+        hem=float(rng.uniform(0.0, 0.05)),
         long_hair=bool(rng.random() < 0.4),
         seed=int(rng.integers(2**31)),
     )
@@ -81,9 +79,8 @@ def _sample_cloth_colour(rng: np.random.Generator) -> Colour:
     hue = rng.uniform(0, 6)
     value = rng.uniform(0.15, 0.95)
     saturation = rng.beta(1.3, 1.8)
-    # HSV to RGB, with the hue in sixths of the colour wheel.
-    pure_colour = np.clip(np.abs(np.mod(hue + np.array([0.0, 4.0, 2.0]), 6.0) - 3.0) - 1.0, 0.0, 1.0)
-    red, green, blue = value * (1.0 - saturation * (1.0 - pure_colour))
+    wheel = np.clip(np.abs(np.mod(hue + np.array([0.0, 4.0, 2.0]), 6.0) - 3.0) - 1.0, 0.0, 1.0)
+    red, green, blue = value * (1.0 - saturation * (1.0 - wheel))
     return float(red), float(green), float(blue)
 
 
@@ -95,10 +92,11 @@ def _scale_colour(colour: Colour, factor: float) -> Colour:
 def make_cloth_textures(appearance: PersonAppearance) -> dict[str, Floats]:
     """Return the textures [64, 64, 3] of a person's shirt, trousers, shoes and skin."""
     rng = np.random.default_rng(appearance.seed)
+    shirt_pattern, trousers_pattern = appearance.weave
     trousers_accent = _scale_colour(appearance.trousers, 0.6)
     return {
-        "shirt": _make_texture(appearance.shirt_pattern, appearance.shirt, appearance.accent, rng),
-        "trousers": _make_texture(appearance.trousers_pattern, appearance.trousers, trousers_accent, rng),
+        "shirt": _make_texture(shirt_pattern, appearance.shirt, appearance.accent, rng),
+        "trousers": _make_texture(trousers_pattern, appearance.trousers, trousers_accent, rng),
         "shoes": _make_texture("plain", appearance.shoes, appearance.shoes, rng),
         "skin": _make_texture("plain", appearance.skin, appearance.skin, rng),
     }
@@ -110,7 +108,7 @@ def _make_texture(pattern: str, colour: Colour, accent: Colour, rng: np.random.G
     num_repeats = int(rng.integers(6, 11))
     rings = 0.5 + 0.5 * np.tanh(3.0 * np.sin(2 * np.pi * num_repeats * rows))
     stripes = 0.5 + 0.5 * np.tanh(3.0 * np.sin(2 * np.pi * num_repeats * columns))
-    noise = _sample_smooth_noise(rng, waves=5)
+    noise = _sample_smooth_noise(rng, 5)
     accent_weight = {
         "plain": np.zeros_like(rows),
         "rings": rings,
@@ -119,8 +117,7 @@ def _make_texture(pattern: str, colour: Colour, accent: Colour, rng: np.random.G
         "blotches": 0.5 + 0.5 * np.tanh(2.0 * noise),
     }[pattern]
     cloth = np.asarray(colour) + accent_weight[..., None] * (np.asarray(accent) - np.asarray(colour))
-    brightness = 1.0 + 0.06 * _sample_smooth_noise(rng, waves=9)
-    return np.asarray(cloth * brightness[..., None], dtype=np.float32)
+    return np.asarray(cloth * (1.0 + 0.06 * _sample_smooth_noise(rng, 9)[..., None]), dtype=np.float32)
 
 
 def _sample_smooth_noise(rng: np.random.Generator, waves: int) -> Doubles:

@@ -40,15 +40,15 @@ class BodySegment:
 
 def make_arm(appearance: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
     """Upper arm, forearm and hand."""
-    has_long_sleeves = appearance.sleeve_length > 0.5
+    has_long_sleeves = appearance.sleeve > 0.5
     slack = 0.004 if has_long_sleeves else 0.0  # of the cloth, in body heights
     upper_arm_cloths: tuple[tuple[float, str], ...]
     forearm_cloths: tuple[tuple[float, str], ...]
     if has_long_sleeves:
         upper_arm_cloths = ((_WHOLE_BONE, "shirt"),)
-        forearm_cloths = ((2 * appearance.sleeve_length - 1.0, "shirt"), (_WHOLE_BONE, "skin"))
+        forearm_cloths = ((2 * appearance.sleeve - 1.0, "shirt"), (_WHOLE_BONE, "skin"))
     else:
-        upper_arm_cloths = ((2 * appearance.sleeve_length, "shirt"), (_WHOLE_BONE, "skin"))
+        upper_arm_cloths = ((2 * appearance.sleeve, "shirt"), (_WHOLE_BONE, "skin"))
         forearm_cloths = ((_WHOLE_BONE, "skin"),)
     return (
         BodySegment(
@@ -72,8 +72,8 @@ def make_leg(appearance: PersonAppearance, side: str) -> tuple[BodySegment, ...]
     """Thigh, shank, foot and toes."""
     shank_cloths: tuple[tuple[float, str], ...] = ((0.97, "trousers"), (_WHOLE_BONE, "shoes"))
     slack = 0.008
-    if appearance.trouser_length < 0.75:  # shorts that end below the knee
-        shank_cloths = ((2 * appearance.trouser_length - 1.0, "trousers"), (0.93, "skin"), (_WHOLE_BONE, "shoes"))
+    if appearance.legs < 0.75:  # shorts that end below the knee
+        shank_cloths = ((2 * appearance.legs - 1.0, "trousers"), (0.93, "skin"), (_WHOLE_BONE, "shoes"))
         slack = 0.0
     return (
         BodySegment(
@@ -98,7 +98,7 @@ def make_leg(appearance: PersonAppearance, side: str) -> tuple[BodySegment, ...]
 
 def make_trunk(appearance: PersonAppearance, bulge: float) -> tuple[BodySegment, ...]:
     """Neck, trunk and head; the trunk from top to bottom. ``bulge`` is the kyphosis, in body heights."""
-    hem_position = 1.0 + appearance.hem_drop / TRUNK
+    hem_position = 1.0 + appearance.hem / TRUNK
     return (
         BodySegment(
             start="neck", end="chin", along=(0.0, 0.5, 1.0), front=(0.030, 0.026, 0.028), back=(0.034, 0.031, 0.034),

@@ -110,7 +110,7 @@ class Figure:
         is_head = segment.detail == "head"
         is_foot = "heel" in segment.start
         widens_with_build = not is_head and not is_foot
-        width_scale = height_px * (self.appearance.relative_width if widens_with_build else 1.0)
+        width_scale = height_px * (self.appearance.stout if widens_with_build else 1.0)
         row_slice, column_slice = _find_bounding_box(segment, width_scale, start, end)
         window = canvas[row_slice, column_slice]
         if window.size == 0:
