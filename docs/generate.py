@@ -17,7 +17,7 @@ from docstrings import describe_object, summarise_object
 from griffe import Docstring, DocstringSectionAttributes
 
 import medvid
-from medvid.cli import main
+from medvid.cli.parser import build_command_parser, find_commands
 from medvid.cli.plugins import TEMPLATE
 from medvid.settings.parsing import format_value
 from medvid.settings.run import SECTIONS
@@ -205,7 +205,7 @@ def code(value: object) -> str:
 
 def commands() -> dict[str, argparse.ArgumentParser]:
     """Return the parser of each sub-command."""
-    return {name: main.build_command_parser(name) for name in main.find_commands()}
+    return {name: build_command_parser(name) for name in find_commands()}
 
 
 def options(*command: str) -> str:

@@ -4,8 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from medvid.evaluation.class_coverage import list_absent_classes
 from medvid.evaluation.plan import EvaluationPlan
-from medvid.evaluation.scorer import Scorer, list_absent_classes
+from medvid.evaluation.scorer import Scorer
 from medvid.formatting import counted
 from medvid.prediction.cautions import (
     DistributionShift,

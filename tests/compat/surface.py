@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping
 from unittest import mock
 
-from medvid.cli import main
+from medvid.cli.parser import build_command_parser, find_commands
 from medvid.media.augmenting.settings import AUGMENT_PRESETS
 from medvid.settings.run import SECTIONS, TOP_LEVEL
 from medvid_core import hookspecs, plugins, specs
@@ -76,8 +76,8 @@ def offered():
 def commands():
     """Return command → flag or position → whether it is required, how many values it takes, and their choices."""
     found = {}
-    for command in main.find_commands():
-        sub = main.build_command_parser(command)
+    for command in find_commands():
+        sub = build_command_parser(command)
         positions = [each for each in sub._actions if not each.option_strings]
         found[command] = {
             flag: [each.required and each.nargs not in ("*", "?"), each.nargs, each.choices and list(each.choices)]

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from medvid.cli import main
+from medvid.cli.parser import find_commands
 from medvid.experiments.cv.grid import expand_grid
 from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import parse_overrides
@@ -103,7 +104,7 @@ def check_settings(model: str | None, data: str | None, weights: str, settings: 
 def check(words: list[str], in_block: bool = True) -> None:
     """Check one command line. A sentence may also just name a command, or end it with an ellipsis."""
     words = [word for word in words if word != "…"]
-    if not in_block and (" ".join(words) in ("", "COMMAND --help", "data check", *main.find_commands())):
+    if not in_block and (" ".join(words) in ("", "COMMAND --help", "data check", *find_commands())):
         return
     arguments = parsed(words)
     if arguments is None:

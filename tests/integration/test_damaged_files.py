@@ -277,7 +277,7 @@ def read_record(path: Path) -> None:
 
 def read_run(path: Path) -> None:
     """Report and evaluate; then resume, which scores a finished run again."""
-    from medvid.cli.main import parse
+    from medvid.cli.parser import parse
 
     out = path.with_name("evaluated")
     shutil.rmtree(out, ignore_errors=True)

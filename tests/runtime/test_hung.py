@@ -12,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from medvid.cli.main import main, watch_command
+from medvid.cli.main import main
+from medvid.system.signals.command_watchdog import watch_command
 from medvid.system.signals.stop_request import StopRequest
 from medvid_core.io import checkpoint
 from medvid_core.training import step
@@ -168,7 +169,7 @@ BLOCKED = """
 import multiprocessing, os, signal, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from medvid.cli.main import watch_command
+from medvid.system.signals.command_watchdog import watch_command
 from medvid.system.signals import timeouts
 from medvid_core.runtime.stopping import end_with_parent
 

@@ -21,9 +21,9 @@ from medvid.evaluation.analysis.case_results import CaseResults, Metrics
 from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.subgroup_gaps import estimate_subgroup_gaps
 from medvid.evaluation.best_threshold import at_best_thresholds
+from medvid.evaluation.class_coverage import list_absent_classes
 from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
 from medvid.evaluation.results import MetricValue, ResultRow, Results
-from medvid.evaluation.scorer import list_absent_classes
 from medvid.evaluation.subgroups import UNKNOWN
 from medvid.statistics.bootstrap import RESAMPLES
 from medvid.statistics.intervals import Interval

@@ -19,8 +19,9 @@ from medvid.evaluation.evaluator.preparation import Evaluation
 from medvid.evaluation.internal_test import compare_with_internal_test
 from medvid.evaluation.plan import EvaluationPlan
 from medvid.evaluation.run_baselines import add_run_baselines, list_baseline_training_cases, matches_run_results
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics
 from medvid.evaluation.subgroups import find_test_sets
+from medvid.evaluation.unrevised_predictions import score_live, score_single_frames
 from medvid.prediction.loading import LoadedModel, describe_for_record
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.studies import count_studies

@@ -19,7 +19,8 @@ from torch import nn
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.metric_choice import describe_absent_metrics
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics
+from medvid.evaluation.unrevised_predictions import score_live, score_single_frames
 from medvid.fitting.session import Session, score_and_summarise
 from medvid.fitting.thresholds import choose_thresholds
 from medvid.prediction.alarm_rule import describe_alarms

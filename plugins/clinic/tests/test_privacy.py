@@ -25,7 +25,8 @@ from pydicom.misc import is_dicom
 from safetensors.numpy import load_file
 
 from medvid import open_dataset
-from medvid.cli.main import find_commands, main
+from medvid.cli.main import main
+from medvid.cli.parser import find_commands
 from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.pseudonyms import get_key_path
 from medvid.evaluation.findings import Finding

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from medvid.cli.main import find_commands, parse
+from medvid.cli.parser import find_commands, parse
 from medvid.system import devices
 from medvid.system.device_scope import on_device
 from medvid_core.errors import ConfigError

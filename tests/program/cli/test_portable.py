@@ -137,6 +137,6 @@ def test_every_command_runs_without_what_only_posix_has(tmp_path):
     )
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
     assert "serve needs uvicorn" in done.stderr
-    from medvid.cli.main import find_commands
+    from medvid.cli.parser import find_commands
 
     assert [name for name in find_commands() if not re.search(rf"^== {name}\b", done.stdout, re.MULTILINE)] == []

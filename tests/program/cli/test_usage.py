@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid.cli.main import COMMAND_GROUPS, find_commands
+from medvid.cli.parser import COMMAND_GROUPS, find_commands
 from medvid_core import plugins
 from medvid_core.plugins import RegistryEntry
 from medvid_core.remedies import advise_on_path

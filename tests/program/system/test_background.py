@@ -230,7 +230,7 @@ def test_a_reader_inside_one_of_ours_counts():
 
 
 def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
-    monkeypatch.setattr("medvid.evaluation.scorer.PIXELS_PER_CHUNK", 1)
+    monkeypatch.setattr("medvid.evaluation.mask_scoring.PIXELS_PER_CHUNK", 1)
     metric = Noting(())
     metric.threads = set()
     assert scored({}, (metric,))[0]["noting"] == 4
