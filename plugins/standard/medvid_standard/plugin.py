@@ -30,7 +30,7 @@ def medvid_tasks() -> list[TaskSpec]:
         "multilabel": ("clips:Multilabel", "Any number of labels for a video."),
         "frame_classification": ("frames:FrameClassification", "One of several classes for every frame."),
         "instants": ("instants:Instants", "Events without a duration, such as a heel strike."),
-        "regression": ("clips:Regression", "One or several numbers for a video."),
+        "regression": ("regression:Regression", "One or several numbers for a video."),
         "ordinal": ("clips:Ordinal", "One of several grades, in rising order."),
         "anomaly": ("frames:Anomaly", "How abnormal every frame is."),
         "points": ("points:Points", "Points in every frame: landmarks, joints, the ends of a line."),

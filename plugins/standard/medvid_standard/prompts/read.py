@@ -1,5 +1,8 @@
 """Point, box and mask prompts, and their file format, for models that accept them (``ModelSpec.prompts``).
 
+The *source* is the original video, and a *clip* is the resized part of it that a model sees. `read_prompts` turns a
+file into `Prompt` objects, and `Prompt.to_model` maps one to a clip. `simulate_prompts` derives prompts from a mask.
+
 A file of prompts is JSON, with coordinates in pixels of the source, (x, y) from the centre of the top left pixel::
 
     {"prompts": [
@@ -14,9 +17,7 @@ class. ``case`` is the name of the video without its ending, and may be omitted 
 may be omitted if the model has only one. Boxes, points and masks of one frame and class may be combined.
 """
 
-import os
-import reprlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -27,17 +28,16 @@ from scipy import ndimage
 from torch import Tensor
 from torch.nn import functional as F
 
-from medvid.measuring.names import respell
 from medvid_core.arrays import Array
-from medvid_core.data.cases import UNLABELLED, Case, Point, Source
+from medvid_core.data.cases import UNLABELLED, Case, Point
 from medvid_core.data.geometry import make_grid, recover_crop_box
-from medvid_core.data.readers import image_size, read_masks
-from medvid_core.errors import DataError, did_you_mean
+from medvid_core.data.readers import image_size
+from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard import limits
-from medvid_standard.datasets.coordinates import explain_outside_points, is_fraction, is_inside, may_be_percent
-from medvid_standard.datasets.tables import respell_path
-from medvid_standard.prompts.file import CaseLookup, parse_number, parse_numbers, read_prompt_entries
+from medvid_standard.datasets.coordinates import explain_outside_points, is_inside, may_be_percent
+from medvid_standard.prompts.entry import BoxCorners, PromptEntry
+from medvid_standard.prompts.file import CaseLookup, read_prompt_entries
 
 ModelPrompt = dict[str, Any]
 """A prompt as passed to models: ``class`` (int), ``frame`` (int, in the clip) and any of ``points`` float [N,2],
@@ -50,9 +50,9 @@ class Prompt:
 
     Attributes:
         frame: number of the frame in the video.
-        label: class of the pixels pointed at, as in masks: 1 for the foreground of a binary output.
+        label: the class, as its value in masks: 1 for the foreground of a binary output. In the file, it is ``class``.
         points: (x, y) of each.
-        positive: whether each lies inside.
+        positive: whether each point lies inside the object. In the file and for models, this is ``labels``.
         box: left, top, right, bottom.
         mask: bool [H,W].
     """
@@ -61,7 +61,7 @@ class Prompt:
     label: int
     points: tuple[tuple[float, float], ...] = ()
     positive: tuple[bool, ...] = ()
-    box: tuple[float, float, float, float] | None = None
+    box: BoxCorners | None = None
     mask: Array | None = None
 
     @property
@@ -104,14 +104,18 @@ class Prompt:
             corners = _transform_points([(left, top), (left, bottom), (right, top), (right, bottom)], affine)
             model_prompt["box"] = torch.cat([corners.amin(0), corners.amax(0)])
         if self.mask is not None:
-            mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
-            crop = recover_crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
-            if crop is None:  # the video was rotated or padded for the network
-                grid = make_grid(affine.inverse(), size, self.mask.shape)[None]
-                model_prompt["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
-            else:
-                model_prompt["mask"] = F.interpolate(crop.cut(mask), size=tuple(size), mode="nearest-exact")[0, 0]
+            model_prompt["mask"] = _transform_mask(self.mask, affine, size)
         return model_prompt
+
+
+def _transform_mask(mask: Array, affine: Tensor, clip_size: Sequence[int]) -> Tensor:
+    """Return a mask of the source [H,W] in pixels of the clip, as floats of 0 and 1."""
+    image = torch.from_numpy(mask.astype(np.float32))[None, None]
+    crop = recover_crop_box(affine, clip_size, (mask.shape[0], mask.shape[1]))
+    if crop is None:  # the video was rotated or padded for the network
+        grid = make_grid(affine.inverse(), clip_size, mask.shape)[None]
+        return F.grid_sample(image, grid, "nearest", align_corners=False)[0, 0]
+    return F.interpolate(crop.cut(image), size=tuple(clip_size), mode="nearest-exact")[0, 0]
 
 
 def _transform_points(points: Sequence[Sequence[float]], affine: Tensor) -> Tensor:
@@ -129,7 +133,7 @@ def read_prompts(
         path: the JSON file.
         cases: the videos it refers to.
         output: the masks it refers to.
-        notes: receives, by case, a warning about its prompts.
+        notes: if given, this function adds a warning for each case whose coordinates may be percentages.
 
     Returns:
         The prompts of each case that has any.
@@ -150,7 +154,8 @@ def read_prompts(
                 prompt.check(*size)
         except DataError as error:
             raise DataError(f"{path}, case {case_id}: {error}") from None
-        if notes is not None and may_be_percent([point for prompt in prompts for point in prompt.coordinates], size):
+        coordinates = [point for prompt in prompts for point in prompt.coordinates]
+        if notes is not None and may_be_percent(coordinates, size):
             notes[case_id] = "No prompt has an x or y above 100: they must be pixels, not percent of width and height."
     return prompts_by_case
 
@@ -160,7 +165,7 @@ def _parse_prompts(path: Path, case_lookup: CaseLookup, output: OutputSpec) -> d
     masks_by_path: dict[str, Array] = {}
     builders_by_case: dict[str, dict[tuple[int, int], _PromptBuilder]] = {}
     for index, content in enumerate(read_prompt_entries(path)):
-        entry = _Entry(content, where=f"{path}, prompt {index}")
+        entry = PromptEntry(content, where=f"{path}, prompt {index}")
         case = case_lookup.find_case(entry.content.get("case"), entry.where)
         frame_and_label = (entry.parse_frame(case), entry.parse_label(output))
         points = entry.parse_points()
@@ -175,25 +180,21 @@ def _parse_prompts(path: Path, case_lookup: CaseLookup, output: OutputSpec) -> d
     }
 
 
-_Box = tuple[float, float, float, float]
-_KEYS = ("case", "frame", "class", "points", "labels", "box", "mask")
-_PIXELS_ADVICE = "Give pixels of the video, not fractions of its width and height."
-
-
 @dataclass
 class _PromptBuilder:
     """Merges all entries of a file for one class in one frame, because models accept only one prompt for it."""
 
-    points: dict[Point, bool] = field(default_factory=dict)
-    box: _Box | None = None
+    points: dict[Point, bool] = field(default_factory=dict)  # whether each lies inside the object
+    box: BoxCorners | None = None
     mask: Array | None = None
 
-    def add(self, points: Sequence[tuple[Point, bool]], box: _Box | None, mask: Array | None, where: str) -> None:
+    def add(self, points: Sequence[tuple[Point, bool]], box: BoxCorners | None, mask: Array | None, where: str) -> None:
         """Add one entry; ``where`` locates it in error messages. DataError: it is empty, or contradicts another."""
         if not points and box is None and mask is None:
             raise DataError(f"{where} holds neither points nor box nor mask.")
         for (x, y), is_inside_object in points:
-            if self.points.setdefault((x, y), is_inside_object) != is_inside_object:
+            first_given = self.points.setdefault((x, y), is_inside_object)
+            if first_given != is_inside_object:
                 raise DataError(f"{where}: the point ({x:g}, {y:g}) is both inside and outside. Leave one out.")
         if len(self.points) > limits.PROMPT_POINTS:
             raise DataError(
@@ -203,7 +204,8 @@ class _PromptBuilder:
         for kind, existing, added in (("box", self.box, box), ("mask", self.mask, mask)):
             if existing is not None and added is not None:
                 raise DataError(f"{where} gives a second {kind} for its class and frame. Leave one out.")
-        self.box = self.box or box
+        if box is not None:
+            self.box = box
         if mask is not None:
             self.mask = mask
 
@@ -211,108 +213,6 @@ class _PromptBuilder:
         points = tuple(self.points)
         positive = tuple(self.points.values())
         return Prompt(frame=frame, label=label, points=points, positive=positive, box=self.box, mask=self.mask)
-
-
-class _Entry:
-    """A validating parser of one entry of a file of prompts; ``where`` locates the entry in error messages."""
-
-    def __init__(self, content: Any, where: str) -> None:
-        if not isinstance(content, Mapping):
-            raise DataError(f"{where} must be an object with {', '.join(_KEYS)}.")
-        self.content = content
-        self.where = where
-        for key in content:
-            if key not in _KEYS:
-                suggests_xywh = key.lower() in ("bbox", "xywh", "width", "height")
-                hint = " A box is [left, top, right, bottom], not x, y, width, height." if suggests_xywh else ""
-                hint = hint or did_you_mean(key.lower(), _KEYS)
-                raise DataError(f"{where}: unknown key {key!r}.{hint} Known: {', '.join(_KEYS)}.")
-
-    def _format_value(self, key: str) -> str:
-        return f"{self.where}: {key}={reprlib.repr(self.content.get(key))}"
-
-    def parse_frame(self, case: Case) -> int:
-        frame = parse_number(self.content.get("frame"))
-        if frame is None or not frame.is_integer() or not 0 <= frame < case.frames:
-            raise DataError(
-                f"{self._format_value('frame')} must be from 0 to {case.frames - 1}: the number of a frame, counted "
-                "from 0."
-            )
-        return int(frame)
-
-    def parse_label(self, output: OutputSpec) -> int:
-        """Return the entry's class as its value in masks, from 1. The class may be omitted if there is only one."""
-        foreground_classes = output.classes if len(output.classes) == 1 else output.classes[1:]
-        default_class = foreground_classes[0] if len(foreground_classes) == 1 else None
-        name = self.content.get("class", default_class)
-        class_name = None if name is None else respell(str(name), foreground_classes)
-        if class_name is None or class_name not in foreground_classes:
-            hint = did_you_mean(str(name)[:200], foreground_classes)
-            raise DataError(f"{self._format_value('class')} must be one of {', '.join(foreground_classes)}.{hint}")
-        return foreground_classes.index(class_name) + 1
-
-    def parse_points(self) -> list[tuple[Point, bool]]:
-        """Return each point, and whether it lies inside."""
-        points = self._parse_coordinates()
-        return list(zip(points, self._parse_point_labels(len(points)), strict=True))
-
-    def _parse_coordinates(self) -> list[Point]:
-        rows = self.content.get("points", [])
-        pairs = [parse_numbers(row, count=2) for row in rows] if isinstance(rows, list) else None
-        if pairs is None or not all(pairs):
-            raise DataError(f"{self.where}: points must be a list of [x, y]: finite numbers, decimals with a point.")
-        points = [(pair[0], pair[1]) for pair in pairs if pair]
-        if any(map(is_fraction, points)):
-            raise DataError(f"{self._format_value('points')} has a point inside the first pixel. {_PIXELS_ADVICE}")
-        return points
-
-    def _parse_point_labels(self, num_points: int) -> list[bool]:
-        labels = self.content.get("labels", [1] * num_points)
-        if isinstance(labels, list) and len(labels) == num_points:
-            values = [label if isinstance(label, bool) else parse_number(label) for label in labels]
-            if all(value in (0, 1) for value in values):
-                return [bool(value) for value in values]
-        raise DataError(f"{self.where}: labels must be 1 (inside) or 0 (outside) for each of the points.")
-
-    def parse_box(self) -> _Box | None:
-        if self.content.get("box") is None:
-            return None
-        box = parse_numbers(self.content["box"], count=4)
-        if box is None:
-            raise DataError(f"{self._format_value('box')} must be left, top, right, bottom: four finite numbers.")
-        left, top, right, bottom = box
-        longer_side = max(right - left, bottom - top)
-        looks_like_fractions = max(box) <= 1 or (max(box) < 2 and longer_side < 1)
-        if looks_like_fractions:
-            raise DataError(f"{self._format_value('box')} lies inside the first pixel. {_PIXELS_ADVICE}")
-        if left < right and top < bottom:
-            return left, top, right, bottom
-        if min(right, bottom) <= 0:
-            raise DataError(f"{self._format_value('box')} is empty. If the object is absent, leave this prompt out.")
-        raise DataError(
-            f"{self._format_value('box')} must be left, top, right, bottom. If its corners are swapped, put the "
-            f"upper left first; if it is x, y, width, height, write [{left:g}, {top:g}, {left + right:g}, "
-            f"{top + bottom:g}]."
-        )
-
-    def read_mask(self, folder: Path, masks_by_path: dict[str, Array]) -> Array | None:
-        """Return the entry's mask, if it has one; ``masks_by_path`` caches those that have been read."""
-        name = self.content.get("mask")
-        if name is None:
-            return None
-        is_path = isinstance(name, str) and name != "" and not any(character < " " for character in name)
-        if not is_path:  # characters before the space are control characters
-            raise DataError(f"{self._format_value('mask')} must be the path of an image, with / between folders.")
-        path = os.path.realpath(folder / respell_path(folder, name))
-        if path not in masks_by_path:
-            source = Source(reader="frames", paths=(path,), nonzero=True)
-            try:
-                masks_by_path[path] = read_masks(source, [0])[0] == 1
-            except DataError as error:
-                raise DataError(f"{self.where}: the mask {name} cannot be read: {error}") from error
-            if not masks_by_path[path].any():
-                raise DataError(f"{self.where}: the mask {name} is empty: no pixel of it is above 0.")
-        return masks_by_path[path]
 
 
 def simulate_prompts(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:

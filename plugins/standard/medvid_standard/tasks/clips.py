@@ -1,23 +1,21 @@
-"""Video-level tasks: classification, ordinal grading, multilabel classification and regression.
+"""Video-level tasks with classes: classification, ordinal grading and multilabel classification.
 
-Each class implements `medvid_core.tasks.Task`. For K classes, grades, labels or numbers:
+An *output* is one thing that a model predicts, and a *case* is one video with its ground truth. Each class implements
+`medvid_core.tasks.Task`, and groups its methods by purpose. For K classes, grades or labels:
 
-| task | raw network output | prediction | decision |
+| task | raw network output | prediction (``activate``) | decision (``decide``) |
 | --- | --- | --- | --- |
 | `Classification` | K logits | their softmax | the likeliest class |
 | `Ordinal` | K-1 logits | P(grade > k), by sigmoid | the number of probabilities above 0.5 |
 | `Multilabel` | K logits | their sigmoid | the labels above 0.5 |
-| `Regression` | K numbers | the same | none |
 
-The methods of each class, by purpose:
+Each case is a row of ``cases.csv``. For a classification output named ``view``::
 
-- Targets: ``wrong_values`` validates them; ``classes_in`` and ``stratum`` serve stratified splitting.
-- Predictions: ``activate`` turns raw outputs into predictions, ``logits`` inverts it, and ``decide`` makes the
-  decision. ``constant`` is the raw output of the best constant baseline, given the ``known`` training targets.
-- ``cases.csv``: ``columns`` writes a case's row, and ``read`` parses prediction and ground truth from it.
-- The report: ``heads`` gives the table's headers, which end in the suffix ``of``, and ``cells`` gives one row.
-  ``words`` is the caption of a video, and ``pictures`` are the figures.
-- Ranking: ``_fit`` scores how well one case is predicted, higher being better; ``fit_meaning`` says how, in words.
+    true/view, predicted/view, p/view/a2c, p/view/a4c
+    a4c,       a4c,            0.1,        0.9
+
+If training weighted the classes, the ``p/`` columns are corrected for those weights. The uncorrected probabilities are
+then in ``weighted/view/a2c`` and so on, and the decision is made from them.
 """
 
 import math
@@ -27,23 +25,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid.formatting import UNDEFINED, joined, number
-from medvid.measuring.reasons import IMPLAUSIBLE
-from medvid.measuring.vocabulary import find_normal, is_ejection_fraction_name, rate_health
+from medvid.formatting import UNDEFINED, joined
+from medvid.measuring.vocabulary import find_normal, rate_health
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.metrics import WEIGHTED_SUFFIX, ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, Task, list_column_suffixes, parse_class_index, parse_numbers
+from medvid_core.tasks import Cells, Task, parse_class_index, parse_numbers
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-# The smallest and the largest probability, in float64, that float32 just rounds to 0 and 1. Logits are clamped to them.
+# float32 rounds these two float64 values to 0 and 1. Clamping probabilities to them keeps the logits finite.
 _MIN_PROBABILITY = 2.0**-150
 _MAX_PROBABILITY = 1 - 2.0**-25
-_MAX_REPORTED_NUMBERS = 4
-"""At most this many numbers of an output have columns in the report; all are in ``cases.csv``."""
 
 
 class Classification(Task):
@@ -51,10 +46,12 @@ class Classification(Task):
 
     has_probabilities = True
     name = "classification"
-    exclusive = True
+    exclusive = True  # a video has exactly one class
     fit_meaning = "the probability given to the true class"
     # Balanced accuracy comes first: it is robust to class imbalance, and defined whichever classes the cases contain.
     metrics: tuple[str, ...] = ("balanced-accuracy", "accuracy", "f1", "auroc", "average-precision")
+
+    # -- Ground truth
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return the class of a case."""
@@ -62,10 +59,13 @@ class Classification(Task):
             return ()
         return (output.classes[int(np.asarray(case.targets[output.name]))],)
 
+    # -- Predictions
+
     def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
         """Return the classes to report: of ``normal`` and ``stenosis`` only ``stenosis``; otherwise all of them."""
         labels = self.labels(output)
-        is_binary = labels == output.classes and len(labels) == 2
+        labels_are_classes = labels == output.classes  # false in `Ordinal`, whose labels are ``>grade``
+        is_binary = labels_are_classes and len(labels) == 2
         is_healthy_versus_diseased = is_binary and rate_health(labels[0]) != rate_health(labels[1])
         if not is_healthy_versus_diseased:
             return labels
@@ -87,7 +87,10 @@ class Classification(Task):
         return log_frequencies
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
+        """Score one case for ranking, higher being better: the probability of its true class."""
         return float(predicted[int(true)])
+
+    # -- Writing and reading cases.csv
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>``, ``predicted/<output>`` by name, and ``p/<output>/<class>``."""
@@ -103,22 +106,24 @@ class Classification(Task):
         }
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
-        """Read probabilities and the true class."""
+        """Parse a row into the probabilities, the true class, and None for the ground truth of frames."""
         true = np.array(parse_class_index(row[f"true/{output.name}"], output.classes))
         return parse_numbers(row, f"p/{output.name}", self.labels(output)), true, None
 
+    # -- The HTML report
+
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
-        """Return the predicted class with its probability, and the true one."""
+        """Return the caption of a video, such as ``view: a4c (0.90), truly a2c``."""
         true, predicted = self.cells(output, self.columns(output, case))
         truth_text = "" if true == UNDEFINED else f", truly {true}"
         return [f"{output.name}: {predicted}{truth_text}"]
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the report's column headers for ground truth and prediction."""
+        """Return the table's headers. ``of`` is a suffix that names the output, if the model has several."""
         return [f"true{of}", f"predicted{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
-        """Return the true class, and the predicted one with its probability."""
+        """Return the table's cells for a row of ``cases.csv``, such as ``a2c`` and ``a4c (0.90)``."""
         predicted_class = str(row.get(f"predicted/{output.name}") or UNDEFINED)
         probability = row.get(f"p/{output.name}/{predicted_class}", math.nan)
         true_class = str(row.get(f"true/{output.name}") or UNDEFINED)
@@ -151,8 +156,9 @@ class Ordinal(Classification):
     metrics = ("grade-mae", "kappa", "accuracy", "f1")
 
     def shape(self, output: OutputSpec, video: tuple[int, ...]) -> tuple[int, ...]:
-        """Return [B,K-1]."""
-        return video[0], len(output.classes) - 1
+        """Return the shape of the logits, [B,K-1], for clips of the shape ``video``, [B,T,C,H,W]."""
+        batch_size = video[0]
+        return batch_size, len(output.classes) - 1
 
     def labels(self, output: OutputSpec) -> tuple[str, ...]:
         """Return ``>grade`` for all but the last."""
@@ -172,10 +178,11 @@ class Ordinal(Classification):
         return num_exceeded
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the log odds of exceeding each grade."""
-        return compute_log_odds(known, np.arange(len(output.classes) - 1))
+        """Return the logits of the best constant prediction: the log odds of exceeding each grade."""
+        return _compute_log_odds(known, thresholds=np.arange(len(output.classes) - 1))
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
+        """Score one case for ranking: the negated error in grades."""
         return -float(np.abs(self.decide(predicted) - true).mean())
 
     def about_positive(self, output: OutputSpec) -> str:
@@ -189,9 +196,11 @@ class Multilabel(Task):
     has_probabilities = True
     name = "multilabel"
     fit_meaning = "the mean probability given to the ground truth of each label"
-    several = True
+    several = True  # a target has a value for each label
     # Mean average precision comes first, as is usual: rare labels have no natural threshold.
     metrics = ("average-precision", "auroc", "f1", "accuracy", "balanced-accuracy")
+
+    # -- Ground truth
 
     def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
         """Return the targets that are neither 0 nor 1, and a description of the valid values."""
@@ -210,6 +219,8 @@ class Multilabel(Task):
             return "no label"
         return super().stratum(case, output)
 
+    # -- Predictions
+
     def activate(self, raw: Tensor) -> Tensor:
         """Return a probability for each label."""
         return raw.sigmoid()
@@ -223,11 +234,14 @@ class Multilabel(Task):
         return (predicted > 0.5).astype(np.int64)
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the log odds of each label."""
-        return compute_log_odds(known, np.zeros(1))
+        """Return the logits of the best constant prediction: the log odds of each label."""
+        return _compute_log_odds(known, thresholds=np.zeros(1))
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
+        """Score one case for ranking: the mean probability of each label's true state."""
         return float(np.where(true > 0, predicted, 1 - predicted).mean())
+
+    # -- Writing and reading cases.csv
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>/<label>`` and ``p/<output>/<label>``."""
@@ -240,31 +254,33 @@ class Multilabel(Task):
         return row | _make_weighted_columns(output, case)
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
-        """Read probability and ground truth of each label."""
+        """Parse a row into each label's probability and ground truth, and None for the ground truth of frames."""
         predicted = parse_numbers(row, f"p/{output.name}", output.classes)
         true = parse_numbers(row, f"true/{output.name}", output.classes)
         return predicted, true, None
 
+    # -- The HTML report
+
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
-        """Return all labels with their probabilities, and the true ones."""
+        """Return the caption of a video, such as ``findings: polyp 0.90, blood 0.10; truly polyp``."""
         predicted = case.predicted[output.name]
-        true = case.true.get(output.name, np.zeros(0))
+        true = case.true.get(output.name)
         label_texts = [
             f"{label} {UNDEFINED if math.isnan(probability) else format(probability, '.2f')}"
             for label, probability in zip(output.classes, predicted, strict=True)
         ]
         text = f"{output.name}: {', '.join(label_texts)}"
-        if len(true) and not np.isnan(true).all():
+        if true is not None and not np.isnan(true).all():
             true_labels = [label for label, value in zip(output.classes, true, strict=False) if value > 0]
             text += f"; truly {', '.join(true_labels) or 'none'}"
         return [text]
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the report's column headers for ground truth and prediction."""
+        """Return the table's headers. ``of`` is a suffix that names the output, if the model has several."""
         return [f"true{of}", f"predicted{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
-        """Return the true labels, and the predicted ones."""
+        """Return the table's cells for a row of ``cases.csv``: the true labels, and the predicted ones."""
         has_weighted_columns = f"weighted/{output.name}/{output.classes[0]}" in row
         decision_prefix = "weighted" if has_weighted_columns else "p"
         true_labels = _format_present_labels(row, f"true/{output.name}", output.classes)
@@ -282,120 +298,11 @@ class Multilabel(Task):
         return f"{output.name}: positive is the presence of each label."
 
 
-class Regression(Task):
-    """One or several numbers for a video."""
-
-    name = "regression"
-    fit_meaning = "the error"
-    several = True
-    numeric = True
-    # The last two apply only if patients have earlier measurements.
-    metrics = (
-        *("mae", "rmse", "r2", "squared-correlation", "bland-altman", "auroc-below", "mae-low"),
-        *("auroc-worsened", "c-index"),
-    )
-
-    def choose_metrics(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return the default metrics, without those that use ejection fraction thresholds unless a target is an EF."""
-        if any(map(is_ejection_fraction_name, (output.name, *output.classes))):
-            return self.metrics
-        return tuple(name for name in self.metrics if name not in ("auroc-below", "auroc-worsened"))
-
-    def shrink(self, output: OutputSpec, values: Tensor, fit: Any, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Shrink the predictions towards their baseline, and add a prediction interval to a forecast."""
-        from medvid_standard.tasks.shrinking import shrink
-
-        return shrink(output, values, fit, batch)
-
-    def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
-        """Return the targets that are not finite, and a description of the valid values."""
-        return known[~np.isfinite(known)], "a finite number"
-
-    def classes(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return no classes: regression has none."""
-        return ()
-
-    def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the mean of each number."""
-        num_targets = len(output.classes)
-        values = known.reshape(len(known), -1)
-        means = np.nanmean(values, 0) if len(values) else np.zeros(num_targets)
-        return np.broadcast_to(means, (num_targets,)).copy()
-
-    def _fit(self, predicted: Floats, true: Floats) -> float:
-        return -float(np.abs(predicted - true).mean())
-
-    def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
-        """Return ``true/`` and ``predicted/`` of each number; for a forecast also ``last/``, ``lower/``, ``upper/``."""
-        from medvid_core.inference.running import INTERVAL_SUFFIX
-
-        name = output.name
-        true = case.true.get(name)
-        last = case.last.get(name)  # the patient's latest measurement, for a forecast
-        row: dict[str, Any] = {}
-        for target_index, suffix in enumerate(list_column_suffixes(output)):
-            row[f"true/{suffix}"] = math.nan if true is None else float(true[target_index])
-            row[f"predicted/{suffix}"] = float(case.predicted[name][target_index])
-            if last is not None:
-                row[f"last/{suffix}"] = float(last[target_index])
-            if name + INTERVAL_SUFFIX in case.predicted:
-                row[f"lower/{suffix}"], row[f"upper/{suffix}"] = case.predicted[name + INTERVAL_SUFFIX].tolist()
-            warning = _check_plausibility(output, target_index, row[f"predicted/{suffix}"])
-            if warning:
-                row[IMPLAUSIBLE + suffix] = warning
-        return row
-
-    def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
-        """Read predicted and true numbers."""
-        return (
-            parse_numbers(row, "predicted", list_column_suffixes(output)),
-            parse_numbers(row, "true", list_column_suffixes(output)),
-            None,
-        )
-
-    def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
-        """Return a line for every number."""
-        row = self.columns(output, case)
-        lines = []
-        for suffix in list_column_suffixes(output):
-            true = row[f"true/{suffix}"]
-            predicted = row[f"predicted/{suffix}"]
-            truth_text = "" if math.isnan(true) else f", truly {format_short(true)}"
-            prediction_text = "no prediction" if math.isnan(predicted) else format_short(predicted)
-            lines.append(f"{suffix}: {prediction_text}{_format_warning_suffix(row, suffix)}{truth_text}")
-        return lines
-
-    def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the report's column headers for ground truth and prediction; of several numbers, the first few."""
-        if len(output.classes) == 1:
-            return [f"true{of}", f"predicted{of}"]
-        return [
-            f"{label}, {kind}" for label in output.classes[:_MAX_REPORTED_NUMBERS] for kind in ("true", "predicted")
-        ]
-
-    def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
-        """Return true and predicted numbers."""
-        cells = []
-        for suffix in list_column_suffixes(output)[:_MAX_REPORTED_NUMBERS]:
-            true, predicted = (number(row.get(f"{kind}/{suffix}", math.nan)) for kind in ("true", "predicted"))
-            cells += [true, predicted + _format_warning_suffix(row, suffix)]
-        return cells
-
-    def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
-        """Return the scatter plot of predicted against true, and the Bland-Altman plot."""
-        from medvid_standard.tasks import figures
-
-        return figures.render_regression_figures(output, cases)
-
-
-def format_short(value: float) -> str:
-    """Format a number briefly, for display next to a video."""
-    return f"{value:.1f}" if abs(value) >= 10 else f"{value:.3g}"
-
-
 def _make_weighted_columns(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
     """Return the columns ``weighted/<output>/<class>``, if decisions use re-weighted probabilities."""
-    weighted = case.predicted.get(output.name + WEIGHTED_SUFFIX, ())
+    weighted = case.predicted.get(output.name + WEIGHTED_SUFFIX)
+    if weighted is None:
+        return {}
     return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
 
 
@@ -407,24 +314,12 @@ def _format_present_labels(row: Mapping[str, Any], prefix: str, labels: Sequence
     return joined([label for label, value in values.items() if value > 0.5]) or "none"
 
 
-def compute_log_odds(known: Floats, thresholds: npt.NDArray[Any]) -> Floats:
+def _compute_log_odds(known: Floats, thresholds: npt.NDArray[Any]) -> Floats:
     """Return the log odds that values [n,...] exceed thresholds [K]; NaN exceeds nothing."""
     values = known.reshape(len(known), -1)
     num_above = (values > thresholds).sum(0)
     num_known = (~np.isnan(values)).sum(0)
-    fraction = np.where(num_known > 0, num_above / np.maximum(num_known, 1), 0.5).clip(1e-6, 1 - 1e-6)
+    fraction = np.where(num_known > 0, num_above / np.maximum(num_known, 1), 0.5)  # even odds if none is known
+    fraction = fraction.clip(1e-6, 1 - 1e-6)
     log_odds: Floats = np.log(fraction / (1 - fraction))
     return log_odds
-
-
-def _format_warning_suffix(row: Mapping[str, Any], suffix: str) -> str:
-    """Return the warning in brackets that follows an implausible prediction; empty if there is none."""
-    warning = row.get(IMPLAUSIBLE + suffix)
-    return f" ({warning})" if warning and isinstance(warning, str) else ""
-
-
-def _check_plausibility(output: OutputSpec, target_index: int, value: float) -> str:
-    """Return why a predicted number is impossible or unusual; empty if it is not. Metrics still count its error."""
-    from medvid.measuring.readings import validate_predicted_number
-
-    return str(validate_predicted_number(output, target_index, value).reason) if math.isfinite(value) else ""

@@ -1,7 +1,14 @@
 """Frame-level tasks: frame classification (actions, phases) and anomaly detection.
 
-Each class implements `medvid_core.tasks.Task`; `medvid_standard.tasks.clips` has an overview of the methods. Here,
-``frame_columns`` also writes a row for each frame, and ``track`` gives the timeline that is shown under a video.
+Each class implements `medvid_core.tasks.Task`. An *output* is one thing that a model predicts, and a *case* is one
+video with its ground truth. The methods, by purpose:
+
+- Training: ``known_values`` collects the targets, and ``constant`` is the best constant prediction for them.
+- Ranking: ``fit`` scores how well one case is predicted, higher being better.
+- Tables: ``columns`` writes a case's row of ``cases.csv``, and ``frame_columns`` a frame's row of ``frames.csv``.
+  ``read`` parses both into (prediction, ground truth of the video, ground truth of its frames); NaN is unknown.
+- The HTML report: ``words`` is the caption of a video, and ``track`` the timeline under it. ``heads`` and ``cells`` are
+  the headers and one row of the table of cases, and ``pictures`` are the figures.
 """
 
 import math
@@ -20,7 +27,8 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, Track, parse_class_index, parse_number, parse_numbers
 from medvid_standard.metrics.anomaly_scores import compute_video_scores
 from medvid_standard.metrics.operating_point import choose_alarm_thresholds
-from medvid_standard.tasks.clips import Classification, format_short
+from medvid_standard.tasks.clips import Classification
+from medvid_standard.tasks.regression import format_short
 
 
 class FrameClassification(Classification):
@@ -29,7 +37,7 @@ class FrameClassification(Classification):
     name = "frame_classification"
     fit_meaning = "the mean probability given to the true class of each frame"
     belongs_to = "frame"
-    of_cases = False
+    of_cases = False  # a video as a whole has no target
     metrics: tuple[str, ...] = (
         *("frame-f1", "frame-accuracy", "segmental-f1", "edit-score"),
         *("phase-jaccard", "phase-precision", "phase-recall", "duration-error"),
@@ -37,7 +45,8 @@ class FrameClassification(Classification):
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
         """Return the metrics of bouts (separate episodes of an action), if there is a background class."""
-        return ("segmental-f1-foreground", "count-error") if find_background(output.classes) >= 0 else ()
+        has_background = find_background(output.classes) >= 0
+        return ("segmental-f1-foreground", "count-error") if has_background else ()
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return the classes that occur in any frame."""
@@ -49,10 +58,10 @@ class FrameClassification(Classification):
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the mean probability of the true classes."""
-        true = case.true_frames.get(output.name, np.full(1, math.nan))
-        is_labelled = ~np.isnan(true)
-        if not is_labelled.any():
+        true = case.true_frames.get(output.name)
+        if true is None or np.isnan(true).all():
             return math.nan
+        is_labelled = ~np.isnan(true)
         return float(case.predicted[output.name][is_labelled, true[is_labelled].astype(int)].mean())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
@@ -76,10 +85,10 @@ class FrameClassification(Classification):
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return a line with the accuracy on the frames that have ground truth."""
-        true = case.true_frames.get(output.name, np.full(1, math.nan))
-        is_labelled = ~np.isnan(true)
-        if not is_labelled.any():
+        true = case.true_frames.get(output.name)
+        if true is None or np.isnan(true).all():
             return []
+        is_labelled = ~np.isnan(true)
         is_correct = self.decide(case.get_weighted(output.name)[is_labelled]) == true[is_labelled]
         return [f"{output.name}: {is_correct.mean():.0%} of {is_labelled.sum()} frames right"]
 
@@ -87,7 +96,7 @@ class FrameClassification(Classification):
         """Return the timeline of predicted and true classes."""
         predicted = self.decide(case.get_weighted(output.name)).astype(np.float64)
         truth = case.true_frames.get(output.name, np.full(len(predicted), math.nan))
-        return Track(output.name, None, predicted, truth, output.classes)
+        return Track(output.name, curve=None, bands=predicted, truth=truth, classes=output.classes)
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
         """Return no column headers: a video as a whole has no class."""
@@ -129,9 +138,8 @@ class Anomaly(Task):
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return which of ``normal`` and ``abnormal`` occur among a case's video and frame labels."""
         video_labels = np.ravel(np.asarray(case.targets.get(output.name, ()), np.float64))
-        return {
-            "abnormal" if value > 0 else "normal" for value in (*video_labels, *collect_frame_labels([case], output))
-        }
+        frame_labels = collect_frame_labels([case], output)
+        return {_name_anomaly_label(label) for label in (*video_labels, *frame_labels)}
 
     def stratum(self, case: Case, output: OutputSpec) -> str:
         """Decide whether a video is ``normal``, ``abnormal`` or ``unknown``. One abnormal frame makes it abnormal."""
@@ -171,14 +179,16 @@ class Anomaly(Task):
         return choose_alarm_thresholds(output, cases)
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
+        """Score a video without frame labels, for ``Task.fit``: its highest score, negated if it is normal."""
         return float(predicted.max() if true > 0 else -predicted.max())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>`` and ``score/<output>``, the mean of the highest sixteenth of its frames."""
         true = case.true.get(output.name)
+        video_score, _ = compute_video_scores(case.predicted[output.name])
         return {
             f"true/{output.name}": math.nan if true is None else float(true),
-            f"score/{output.name}": compute_video_scores(case.predicted[output.name])[0],
+            f"score/{output.name}": video_score,
         }
 
     def frame_columns(self, output: OutputSpec, predicted: Floats, true: Floats) -> dict[str, Any]:
@@ -203,7 +213,7 @@ class Anomaly(Task):
         """Return the curve of scores."""
         predicted = case.predicted[output.name]
         truth = case.true_frames.get(output.name, np.full(len(predicted), math.nan))
-        return Track(output.name, predicted, None, truth, output.classes or ("abnormal",))
+        return Track(output.name, curve=predicted, bands=None, truth=truth, classes=output.classes or ("abnormal",))
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
         """Return the report's column headers for ground truth and score."""

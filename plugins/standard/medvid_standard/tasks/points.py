@@ -1,4 +1,13 @@
-"""The landmark (keypoint) detection task. `medvid_core.tasks.Task` documents the methods."""
+"""The landmark (keypoint) detection task. `medvid_core.tasks.Task` documents the methods.
+
+An *output* is a set of K points, which ``output.classes`` names. A *case* is one video with its ground truth, in which
+an unknown point is NaN. The *recording* is the original video, and a *clip* is the resized part that the network sees.
+A prediction passes through three forms::
+
+    heatmaps [B,T,K,H,W] → `activate` → (x, y) as fractions of the clip → `to_recording` → pixels of the recording
+
+In pixel coordinates, (0, 0) is the centre of the top left pixel; as a fraction, it is that pixel's outer corner.
+"""
 
 import copy
 import math
@@ -15,7 +24,7 @@ from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, parse_number
 from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
-from medvid_standard.tasks.clips import format_short
+from medvid_standard.tasks.regression import format_short
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -27,9 +36,13 @@ if TYPE_CHECKING:
 _HEATMAP_NDIM = 5
 """Number of axes of heatmaps, [B,T,K,H,W]; coordinates have one less."""
 
-
 _MAX_LABELLED_POINTS = 6
 """Maximum number of points whose names are written into a frame."""
+
+# Sizes of the markers, in pixels of the picture
+_DISC_RADIUS = 4
+_CROSS_RADIUS = 5
+_NAME_OFFSET = 7
 
 _BLACK = (0, 0, 0)
 _WHITE = (255, 255, 255)
@@ -44,11 +57,11 @@ class Points(Task):
 
     name = "points"
     belongs_to = "frame"
-    of_cases = False
-    located = True
+    of_cases = False  # a video as a whole has no target
+    located = True  # the values are positions in the image
     fit_meaning = "how near the predicted points are to the true ones"
     metrics = ("point-error", "median-point-error", "pck", "length-error")  # the last if there are lines
-    locates_peaks = False
+    locates_peaks = False  # whether a point lies at its heatmap's peak; otherwise at the soft-argmax
 
     def adapt_to(self, info: ModelInfo) -> Points:
         """Return the task with the model's way of locating a point on its map."""
@@ -59,9 +72,12 @@ class Points(Task):
     def may_mirror(self, output: OutputSpec) -> bool:
         """Whether flipping is safe: no name implies a side, as ``left_knee`` does, or ``pawLH`` beside ``pawRH``."""
         names = {re.sub(r"\d", "", name.lower()) for name in output.classes}
-        names_without_side = {name.replace("l", "r") for name in names}
-        has_left_right_pair = len(names_without_side) < len(names)
+        # Two names that differ only in l and r become one: pawlh, pawrh → pawrh.
+        merged_names = {name.replace("l", "r") for name in names}
+        has_left_right_pair = len(merged_names) < len(names)
         return not has_laterality([output]) and not has_left_right_pair
+
+    # -- Ground truth
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a point."""
@@ -78,6 +94,8 @@ class Points(Task):
         """Return the points of every frame [T,K,2]."""
         return case.positions(output.name) if output.name in case.points else None
 
+    # -- Predictions
+
     @property
     def axes(self) -> str:
         """The axes of maps and of positions."""
@@ -89,7 +107,8 @@ class Points(Task):
 
     def fits(self, found: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
         """Whether a network's output has the expected shape, or is a heatmap of any resolution."""
-        return found == wanted or (len(found) == _HEATMAP_NDIM and found[:3] == wanted[:3])
+        is_heatmap = len(found) == _HEATMAP_NDIM and found[:3] == wanted[:3]  # B, T and K agree
+        return found == wanted or is_heatmap
 
     def activate(self, raw: Tensor) -> Tensor:
         """Return x and y [B,T,K,2], even if a network returned maps."""
@@ -107,23 +126,27 @@ class Points(Task):
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
         """Convert coordinates [...,2] from fractions of a clip to pixels of the recording, by inverting its affine."""
         height, width = sample["video"].shape[-2:]
-        (sx, xy, tx), (yx, sy, ty), _ = sample["affine"].tolist()
-        extent = predicted.new_tensor([width, height])
-        translation = predicted.new_tensor([tx, ty])
-        centred = predicted * extent - 0.5 - translation
-        if xy or yx:  # the video was rotated for the network
-            return centred @ predicted.new_tensor(np.linalg.inv([[sx, yx], [xy, sy]]))
-        return centred / predicted.new_tensor([sx, sy])
+        # The affine maps recording to clip: clip_xy = [[scale_x, x_from_y], [y_from_x, scale_y]] @ xy + shift.
+        (scale_x, x_from_y, shift_x), (y_from_x, scale_y, shift_y), _ = sample["affine"].tolist()
+        clip_pixels = predicted * predicted.new_tensor([width, height]) - 0.5
+        unshifted = clip_pixels - predicted.new_tensor([shift_x, shift_y])
+        is_rotated = x_from_y != 0 or y_from_x != 0
+        if not is_rotated:
+            return unshifted / predicted.new_tensor([scale_x, scale_y])
+        transposed = [[scale_x, y_from_x], [x_from_y, scale_y]]  # the points are row vectors
+        return unshifted @ predicted.new_tensor(np.linalg.inv(transposed))
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the mean of each point [K,2]; the centre for a point that is never known."""
+        """Return the best constant prediction [K,2]: each point's mean, or the clip's centre if it is never known."""
         is_known = ~np.isnan(known)
-        mean: Floats = np.where(is_known, known, 0).sum(0) / np.maximum(is_known.sum(0), 1)
-        return np.where(is_known.any(0), mean, 0.5)
+        mean_points: Floats = np.where(is_known, known, 0).sum(0) / np.maximum(is_known.sum(0), 1)
+        return np.where(is_known.any(0), mean_points, 0.5)
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
-        """Return the negative mean distance, in pixels."""
+        """Score one case for ranking, higher being better: the negated mean distance from the true points."""
         return -mean(compute_point_distances(output, case))
+
+    # -- Writing and reading cases.csv and frames.csv
 
     def labels(self, output: OutputSpec) -> tuple[str, ...]:
         """Return ``<point>/x`` and ``<point>/y`` of each."""
@@ -143,7 +166,7 @@ class Points(Task):
         }
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
-        """Read the points of every frame."""
+        """Parse the rows of frames into predicted points [T,K,2], NaN for the whole video, and true points."""
 
         def read_points(kind: str) -> Floats:
             columns = [f"{kind}/{output.name}/{label}" for label in self.labels(output)]
@@ -151,6 +174,8 @@ class Points(Task):
             return np.array(coordinates).reshape(len(frames), -1, 2)
 
         return read_points("predicted"), np.array(math.nan), read_points("true")
+
+    # -- The HTML report
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the error of the points whose ground truth is known."""
@@ -192,22 +217,28 @@ def _draw_predicted_points(pen: ImageDraw, output: OutputSpec, case: ScoredCase,
     )
     colours = palette(len(output.classes) + 1)[1:]  # the first is the background's
     for name, position, colour, is_confident in zip(output.classes, points, colours, are_confident, strict=True):
-        x, y = ((position + 0.5) * scale).tolist()
+        x, y = _to_picture_pixels(position, scale).tolist()
         rgb = tuple(colour.tolist())
-        bounds = (x - 4, y - 4, x + 4, y + 4)
+        bounds = (x - _DISC_RADIUS, y - _DISC_RADIUS, x + _DISC_RADIUS, y + _DISC_RADIUS)
         if is_confident:
             pen.ellipse(bounds, fill=rgb, outline=_BLACK)
         else:
             pen.ellipse(bounds, outline=rgb)
         if len(output.classes) <= _MAX_LABELLED_POINTS:
-            pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=_BLACK)
+            name_start = (x + _NAME_OFFSET, y)
+            pen.text(name_start, name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=_BLACK)
 
 
 def _draw_crosses(pen: ImageDraw, points: Floats, scale: float) -> None:
     """Draw a white cross with a black outline at each of the points [K,2] that is known."""
-    for x, y in ((points + 0.5) * scale).tolist():
+    for x, y in _to_picture_pixels(points, scale).tolist():
         if math.isnan(x):
             continue
         for colour, width in ((_BLACK, 3), (_WHITE, 1)):
-            pen.line((x - 5, y, x + 5, y), fill=colour, width=width)
-            pen.line((x, y - 5, x, y + 5), fill=colour, width=width)
+            pen.line((x - _CROSS_RADIUS, y, x + _CROSS_RADIUS, y), fill=colour, width=width)
+            pen.line((x, y - _CROSS_RADIUS, x, y + _CROSS_RADIUS), fill=colour, width=width)
+
+
+def _to_picture_pixels(points: Floats, scale: float) -> Floats:
+    """Convert points [...,2] of the recording to a picture ``scale`` times as large, counted from its corner."""
+    return (points + 0.5) * scale

@@ -1,13 +1,17 @@
 """The leaderboard: every installed model, trained and scored on the same fixed benchmark tasks.
 
-A task is called a question, and has one data set and one metric. Each model is trained with its preset ``small``. A
-model that preprocesses its videos runs only on the data set of its recipe, and one that needs pretrained weights only
-if the user names it.
+A *question* is one benchmark task, with one data set and one metric; see `medvid_standard.tools.board.questions`.
+A *run* is one training of a model with one seed, and a *comparison* scores all runs of one question. `write_board`
+trains each model with its preset ``small``, and writes::
+
+    out/board.md                      notes, an overview, and a table for each question
+    out/<question>/                   the question's comparison
+    out/<question>/<model>/seed<k>/   a run
 """
 
 import statistics
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow, compare
@@ -17,94 +21,9 @@ from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
 from medvid.formatting import counted, number
 from medvid.reports.render.tables import TextTable, as_markdown
 from medvid.reports.result_tables import name_with_arrow, tabulate_rows
-from medvid_core.errors import ConfigError, MedvidError, StoppedError, did_you_mean
+from medvid_core.errors import ConfigError, MedvidError, StoppedError
 from medvid_core.io.files import write_text
-from medvid_core.plugins import Registry, registry
-from medvid_core.specs import ModelSpec
-
-
-@dataclass(frozen=True)
-class BenchmarkQuestion:
-    """One benchmark task of the leaderboard.
-
-    Attributes:
-        title: the heading of its table.
-        data: name of the data set.
-        task: what a model must be able to predict.
-        metric: by which models are ranked.
-        settings: ``key=value`` overrides for all models.
-        source: where to get the data, if they are not built in.
-    """
-
-    title: str
-    data: str
-    task: str
-    metric: str
-    settings: tuple[str, ...] = ()
-    source: str = ""
-
-
-_HELD_OUT_SEED = "dataset.seed=20261224"
-"""A seed that generates synthetic patients on whom no preset was tuned."""
-
-QUESTIONS: Mapping[str, BenchmarkQuestion] = {
-    "heart": BenchmarkQuestion(
-        title="Outline the left ventricle and its wall in every frame",
-        data="echo-phantom",
-        task="segmentation",
-        metric="dice",
-        settings=(_HELD_OUT_SEED, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
-    ),
-    "gait": BenchmarkQuestion(
-        title="Who of these walking people has a spinal deformity?",
-        data="gait-phantom",
-        task="classification",
-        metric="accuracy",
-        settings=(
-            _HELD_OUT_SEED,
-            "dataset.patients=240",
-            "dataset.videos_per_patient=[1,1]",
-            "split.val=0.1",
-            "split.test=0.42",
-        ),
-    ),
-    "order": BenchmarkQuestion(
-        title="Are the frames of this beating heart in order, reversed or shuffled?",
-        data="motion-phantom",
-        task="classification",
-        metric="accuracy",
-        settings=("dataset.question=order", "dataset.patients=260", "split.test=0.4"),
-    ),
-    "ejection-fraction": BenchmarkQuestion(
-        title="How much of its blood does this heart eject, in percent?",
-        data="motion-phantom",
-        task="regression",
-        metric="mae",
-        settings=(_HELD_OUT_SEED, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
-    ),
-    "camus": BenchmarkQuestion(
-        title="Outline the left ventricle, its wall and the left atrium, in patients",
-        data="camus",
-        task="segmentation",
-        metric="dice",
-        source="https://www.creatis.insa-lyon.fr/Challenge/camus/",
-    ),
-}
-"""The questions, by name."""
-
-
-def list_eligible_models(
-    question: BenchmarkQuestion, plugins: Registry, requested_models: Collection[str] = ()
-) -> list[str]:
-    """Return the installed models that support a question; those that need pretrained weights only if requested."""
-    model_names = []
-    for spec in plugins.specs(ModelSpec):
-        name = plugins.name_of("model", spec)
-        needs_other_data = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
-        is_opt_in = spec.needs_weights and name not in requested_models
-        if question.task in spec.tasks and not needs_other_data and not is_opt_in:
-            model_names.append(name)
-    return model_names
+from medvid_standard.tools.board.questions import QUESTIONS, BenchmarkQuestion, select_models
 
 
 def write_board(
@@ -122,7 +41,7 @@ def write_board(
     board says why.
 
     Args:
-        question_names: of the questions; empty: all.
+        question_names: the questions to answer; empty: all.
         models: names of models; empty: every installed one.
         seeds: number of runs of each model.
         settings: further ``key=value`` overrides for all models.
@@ -133,40 +52,67 @@ def write_board(
     Raises:
         ConfigError: a question or model is unknown, or nothing could be trained. StoppedError: the user stopped a run.
     """
-    models_by_question = _select_models(question_names, models, folders)
-    tables: list[TextTable] = []
-    notes: list[str] = []
+    models_by_question = select_models(question_names, models, folders)
+    board = _Board()
     failure_reasons: list[str] = []
-    comparisons: dict[str, ComparisonResults] = {}
     for name, eligible_models in models_by_question.items():
         question = QUESTIONS[name]
-        if question.source and name not in folders:
-            command = f"medvid-run board --questions {name} --folder {name}=FOLDER"
-            notes.append(f"The question {name} needs data from {question.source}. Get them, then run: {command}")
+        if question.needs_download and name not in folders:
+            board.notes.append(_describe_missing_data(name))
             continue
-        data = str(folders[name]) if question.source else question.data
+        data = str(folders[name]) if question.needs_download else question.data
         overrides = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
-        runs, failures = _train_models(eligible_models, data, seeds, overrides, out / name, log)
-        comparison = None
-        if runs:
-            try:
-                comparison = compare(read_groups(runs), log=log)
-            except MedvidError as error:
-                failures["The comparison"] = _summarise_error(error)
+        comparison, failures = _train_and_compare(eligible_models, data, seeds, overrides, out / name, log)
         failure_reasons += failures.values()
         if comparison is None:
-            notes.append(f"No model has a result for the question {name}. {_describe_failures(failures)}")
-        else:
-            write_comparison(comparison, out / name)
-            comparisons[name] = comparison
-            tables.append(_tabulate_question(question, comparison, failures))
-            _write_markdown(comparisons, tables, notes, out)  # a board stopped halfway shows what is done
-    if failure_reasons and not comparisons:
+            board.notes.append(f"No model has a result for the question {name}. {_describe_failures(failures)}")
+            continue
+        write_comparison(comparison, out / name)
+        board.comparisons[name] = comparison
+        board.tables.append(_tabulate_question(question, comparison, failures))
+        board.write(out)  # a board stopped halfway shows what is done
+
+    if failure_reasons and not board.comparisons:
         raise ConfigError(f"No model has a result. The first reason: {failure_reasons[0]}")
-    for note in notes:
+    for note in board.notes:
         log(f"note     {note}")
-    _write_markdown(comparisons, tables, notes, out)
-    return tables
+    board.write(out)
+    return board.tables
+
+
+@dataclass
+class _Board:
+    """The content of ``board.md``: a comparison and a table for each answered question, and notes on the others."""
+
+    comparisons: dict[str, ComparisonResults] = field(default_factory=dict)
+    tables: list[TextTable] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def write(self, out: Path) -> None:
+        """Write ``board.md``. It also notes each model that is a variant of the published one."""
+        entries = [entry for comparison in self.comparisons.values() for entry in comparison.rows]
+        variant_notes = [f"{entry.name} is {entry.trained.variant}." for entry in entries if entry.trained.variant]
+        notes = [*self.notes, *dict.fromkeys(variant_notes)]
+        overview = [_tabulate_overview(self.comparisons)] if len(self.comparisons) > 1 else []
+        write_text(out / "board.md", as_markdown("The board", notes, [*overview, *self.tables]))
+
+
+def _describe_missing_data(name: str) -> str:
+    command = f"medvid-run board --questions {name} --folder {name}=FOLDER"
+    return f"The question {name} needs data from {QUESTIONS[name].source}. Get them, then run: {command}"
+
+
+def _train_and_compare(
+    models: Sequence[str], data: str, seeds: int, overrides: Sequence[str], out: Path, log: Callable[[str], None]
+) -> tuple[ComparisonResults | None, dict[str, str]]:
+    """Return the comparison of the models, or None if there is none; and the reason for each failure, by name."""
+    runs, failures = _train_models(models, data, seeds, overrides, out, log)
+    if not runs:
+        return None, failures
+    try:
+        return compare(read_groups(runs), log=log), failures
+    except MedvidError as error:
+        return None, {**failures, "The comparison": _summarise_error(error)}
 
 
 def _train_models(
@@ -178,46 +124,15 @@ def _train_models(
     for model in models:
         try:
             check_folders(out, [model])
-            runs += train_rows([TrainingRow(model, model, overrides)], data, seeds, out, log)[model]
+            row = TrainingRow(name=model, model=model, settings=overrides)
+            runs_by_model = train_rows([row], data, seeds, out, log)
+            runs += runs_by_model[model]
         except StoppedError:
             raise
         except Exception as error:  # whatever a plugin raises
             failures[model] = _summarise_error(error)
             log(f"excluded {model}: {failures[model]}")
     return runs, failures
-
-
-def _write_markdown(
-    comparisons: Mapping[str, ComparisonResults], tables: Sequence[TextTable], notes: Sequence[str], out: Path
-) -> None:
-    entries = [entry for comparison in comparisons.values() for entry in comparison.rows]
-    variant_notes = [f"{entry.name} is {entry.trained.variant}." for entry in entries if entry.trained.variant]
-    notes = [*notes, *dict.fromkeys(variant_notes)]
-    overview = [_tabulate_overview(comparisons)] if len(comparisons) > 1 else []
-    write_text(out / "board.md", as_markdown("The board", notes, [*overview, *tables]))
-
-
-def _select_models(names: Sequence[str], models: Sequence[str], folders: Mapping[str, Path]) -> dict[str, list[str]]:
-    """Validate the arguments, and return the models to train for each question that has any."""
-    for name in (*names, *folders):
-        if name not in QUESTIONS:
-            hint = did_you_mean(name, QUESTIONS)
-            raise ConfigError(f"The board has no question {name!r}.{hint} It has: {', '.join(QUESTIONS)}.")
-        if name in folders and not QUESTIONS[name].source:
-            raise ConfigError(f"The data of the question {name!r} are built in. Leave out --folder {name}=….")
-    plugins = registry()
-    requested_models = {plugins.name_of("model", plugins.find("model", model).spec) for model in models}
-    models_by_question = {}
-    for name in names or QUESTIONS:
-        eligible_models = list_eligible_models(QUESTIONS[name], plugins, requested_models)
-        models_by_question[name] = [
-            model for model in eligible_models if not requested_models or model in requested_models
-        ]
-        if names and not models_by_question[name]:
-            raise ConfigError(
-                f"None of these models can answer the question {name!r}. These can: {', '.join(eligible_models)}."
-            )
-    return {name: model_names for name, model_names in models_by_question.items() if model_names}
 
 
 def _summarise_error(error: Exception) -> str:
@@ -227,7 +142,8 @@ def _summarise_error(error: Exception) -> str:
 
 
 def _tabulate_overview(comparisons: Mapping[str, ComparisonResults]) -> TextTable:
-    """Return a row for each model and a column for each question."""
+    """Return a row for each model and a column for each question, which shows the question's main metric."""
+    # label of a row → name of a question → formatted score
     models: dict[str, dict[str, str]] = {}
     baselines: dict[str, dict[str, str]] = {}
     for name, comparison in comparisons.items():
@@ -265,9 +181,9 @@ def _tabulate_question(
     return tabulate_rows(
         replace(comparison, rows=ranked),
         [metric],
-        question.title,
-        "model",
-        columns,
-        introduction,
-        _describe_failures(failures),
+        title=question.title,
+        heading="model",
+        columns=columns,
+        lead=introduction,
+        after=_describe_failures(failures),
     )

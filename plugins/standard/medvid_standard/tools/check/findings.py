@@ -1,12 +1,12 @@
 """Inspect every video and mask of a data set, and list what would stop a training or bias its result.
 
 `check_data` implements ``medvid-run data check``, and the modules ``summary`` and ``page`` present its findings.
-They have three levels:
+A *case* is one video with its annotation, and a data set's *index* lists its cases. Findings have three levels:
 
-- *problems* stop a training, or cost it cases;
+- *problems* stop a training, or make it skip cases;
 - *warnings* name shortcuts that a model could learn;
-- *remarks* are further notes; see `medvid_standard.tools.check.remarks`. A *suspect* note reports an assumption or a
-  possible mistake, and comes before those that only inform.
+- *remarks* are all further notes; see `medvid_standard.tools.check.remarks`. The *suspect* ones come first: they report
+  an assumption or a possible mistake. The others only inform.
 """
 
 from collections.abc import Mapping, Sequence
@@ -50,19 +50,19 @@ class DataCheckFindings:
     """The result of a check.
 
     Attributes:
-        name: of the data set.
+        name: the name of the data set.
         root: its location; None if it is generated.
         outputs: what there is to predict.
         inspections: the result for every case that the data set lists.
         problems: what would stop a training, or make it skip cases.
         remarks: notes that the user should read. Those that report an assumption or a possible mistake come first.
-        paths: the file of each case whose id is a pseudonym; see `Index`.
+        paths: case id → file, for the cases whose id is a pseudonym.
         warnings: shortcuts: metadata columns that predict a label without the video.
         synthetic: whether the videos are generated.
         num_suspect_notes: how many of the first remarks report an assumption or a possible mistake.
         quick: whether only a few frames and masks of each video were read.
-        recorded_problems: if the data cannot be opened, what the page shows in place of ``problems``, whose text may
-            name patients.
+        recorded_problems: if the data cannot be opened, the text that the HTML page shows in place of
+            ``problems``, which may name patients.
     """
 
     name: str
@@ -108,28 +108,45 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
             problems=[str(error)],
             recorded_problems=[describe_for_record(error)],
         )
+    return _check_index(index, spec.name, root, config, quick, progress)
+
+
+def _check_index(
+    index: Index, name: str, root: Path | str | None, config: object, quick: bool, progress: Progress
+) -> DataCheckFindings:
+    """Check a data set that could be opened; ``config`` holds its settings."""
     inspections, problems = _inspect_cases(index, quick, progress)
     usable = [inspection for inspection in inspections if not inspection.problem]
+
     suspect_notes = _list_suspect_notes(index, inspections, config, quick)
     informative_notes = [note for note in index.notes if not as_remark(note).needs_action]
     notes = [*suspect_notes, *informative_notes, *describe_privacy_risks(inspections)]
     if quick:
         notes.append(_QUICK_NOTE)
+
+    # Rehearse the start of a training. An error that would stop it is a problem.
     try:
         reject_guesses(suspect_notes, config)
-        notes += _describe_training_setup(index, usable, quick)
+        if not usable:
+            raise DataError("No case can be used.")
+        notes += [
+            *_describe_lesions(index, usable, quick),
+            *_describe_missing_annotation(index, usable),
+            *_try_default_split(index, usable, quick),
+        ]
     except DataError as error:
         problems.append(str(error))
-    warnings = list_shortcut_warnings(find_shortcuts([inspection.case for inspection in usable], index.outputs))
+
+    shortcuts = find_shortcuts([inspection.case for inspection in usable], index.outputs)
     return DataCheckFindings(
-        name=spec.name,
+        name=name,
         root=root,
         outputs=index.outputs,
         inspections=inspections,
         problems=problems,
         remarks=list(map(str, notes)),
         paths=index.paths,
-        warnings=warnings,
+        warnings=list_shortcut_warnings(shortcuts),
         synthetic=index.synthetic,
         num_suspect_notes=len(suspect_notes),
         quick=quick,
@@ -140,9 +157,9 @@ def _inspect_cases(index: Index, quick: bool, progress: Progress) -> tuple[list[
     """Inspect all cases; return the results, and the reason for each case that cannot be used."""
     results = read_in_parallel(lambda case: read_case(case, index.outputs, quick), index.cases)
     with progress:
-        inspections = [
-            inspection for _, inspection in zip(progress.track(index.cases, "checking"), results, strict=True)
-        ]
+        progress_steps = progress.track(index.cases, "checking")  # iterating advances the bar
+        inspections = [inspection for _, inspection in zip(progress_steps, results, strict=True)]
+    # A case that was skipped only for lack of annotation is no failure.
     failures = {name: reason for name, reason in index.skipped.items() if name not in index.unannotated}
     failures |= {inspection.case.case_id: inspection.problem for inspection in inspections if inspection.problem}
     return inspections, describe_failures(failures)
@@ -160,6 +177,53 @@ def _list_suspect_notes(index: Index, inspections: Sequence[CaseInspection], con
             notes += describe_duplicate_masks(usable)
     notes += describe_unused_masks(index.cases)
     return notes
+
+
+def _describe_lesions(index: Index, usable: Sequence[CaseInspection], quick: bool) -> list[Note]:
+    """Return notes on which mask classes training takes for lesions, and on a lack of frames without any lesion."""
+    mask_output = find_mask_output(index.outputs)
+    if not mask_output or quick:
+        return []
+    lesion_classes = find_lesion_classes(mask_output, [inspection.case for inspection in usable])
+    if not lesion_classes:
+        return []
+    notes: list[Note] = [
+        f"Training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesion_classes)}."
+    ]
+    contents = {inspection.case.case_id: inspection.content for inspection in usable}
+    if not has_empty_frames(replace(mask_output, lesions=lesion_classes), contents.values()):
+        notes.append(NO_HEALTHY_FRAMES)
+    return notes
+
+
+def _describe_missing_annotation(index: Index, usable: Sequence[CaseInspection]) -> list[Note]:
+    """Return notes on videos without annotation: those that the data set skips, and those among its cases."""
+    notes: list[Note] = []
+    skipped_ids = [case_id for case_id in index.skipped if case_id in index.unannotated]
+    if skipped_ids:
+        notes.append(
+            f"A planned run can learn from {counted(len(skipped_ids), 'video')} without masks: "
+            f"{join_truncated(skipped_ids)}. The check has not read them."
+        )
+    cases = [inspection.case for inspection in usable]
+    unannotated_ids = [case.case_id for case in cases if not has_target(case, *index.outputs)]
+    if unannotated_ids:
+        notes.append(
+            f"There is no annotation for {counted(len(unannotated_ids), 'case')}: {join_truncated(unannotated_ids)}."
+        )
+    return notes
+
+
+def _try_default_split(index: Index, usable: Sequence[CaseInspection], quick: bool) -> list[Note]:
+    """Split the cases as training does by default, and return notes on what the splits and the masks lack.
+
+    Raises:
+        DataError: the cases cannot be split, or there is nothing to learn.
+    """
+    cases = [inspection.case for inspection in usable]
+    contents = {inspection.case.case_id: inspection.content for inspection in usable}
+    has_masks = bool(find_mask_output(index.outputs))
+    return try_splitting(cases, index.outputs, contents, is_subsampled=quick and has_masks)
 
 
 def _check_unlabelled(
@@ -183,45 +247,15 @@ def _check_unlabelled(
         *describe_unusual_clips(inspections),
         *describe_privacy_risks(inspections),
     ]
-    remarks = [*map(str, notes), *([_QUICK_NOTE] if quick else [])]
+    if quick:
+        notes.append(_QUICK_NOTE)
     return DataCheckFindings(
         name="videos without annotation",
         root=path,
         outputs=(),
         inspections=inspections,
         problems=problems,
-        remarks=remarks,
+        remarks=list(map(str, notes)),
         paths=index.paths,
         quick=quick,
     )
-
-
-def _describe_training_setup(index: Index, inspections: Sequence[CaseInspection], quick: bool) -> list[Note]:
-    """Split the usable cases as training does by default; return notes on what the splits lack, and on outliers.
-
-    Raises:
-        DataError: the cases cannot be split, or there is nothing to learn.
-    """
-    if not inspections:
-        raise DataError("No case can be used.")
-    cases = [inspection.case for inspection in inspections]
-    contents = {inspection.case.case_id: inspection.content for inspection in inspections}
-    notes = []
-    mask_output = find_mask_output(index.outputs)
-    if mask_output and not quick and (lesion_classes := find_lesion_classes(mask_output, cases)):
-        notes.append(
-            f"Training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesion_classes)}."
-        )
-        if not has_empty_frames(replace(mask_output, lesions=lesion_classes), contents.values()):
-            notes.append(NO_HEALTHY_FRAMES)
-    if names := [name for name in index.skipped if name in index.unannotated]:
-        notes.append(
-            f"A planned run can learn from {counted(len(names), 'video')} without masks: {join_truncated(names)}. The "
-            "check has not read them."
-        )
-    if unannotated_ids := [case.case_id for case in cases if not has_target(case, *index.outputs)]:
-        notes.append(
-            f"There is no annotation for {counted(len(unannotated_ids), 'case')}: {join_truncated(unannotated_ids)}."
-        )
-    masks_were_sampled = quick and bool(mask_output)
-    return [*notes, *try_splitting(cases, index.outputs, contents, masks_were_sampled)]

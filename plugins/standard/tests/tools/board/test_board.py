@@ -7,7 +7,8 @@ import pytest
 from medvid.cli.main import main
 from medvid_core import plugins
 from medvid_standard.tools.board import board
-from medvid_standard.tools.board.board import QUESTIONS, list_eligible_models, write_board
+from medvid_standard.tools.board.board import write_board
+from medvid_standard.tools.board.questions import QUESTIONS, list_eligible_models
 
 TINY = ("preset=tiny", "dataset.patients=8", "train.epochs=1", "evaluate.overlays=0")
 
