@@ -1,9 +1,16 @@
 """The table of backbones: published image encoders that every model with such an encoder can start from.
 
-Any other timm network can be named by its id. This module imports no torch. A model's card lists an entry together
-with the name of the model's importer and the settings that build the matching network::
+Any other timm network can be named by its id. This module imports no torch.
+
+Each entry is a `Backbone`. A model lists the entries that it supports, each with the settings that build the matching
+network, and with the name of its *importer* (``source``): the function that loads such a file into the model::
 
     dataclasses.replace(RESNET18, source="timm", settings={"model.encoder": "resnet18"})
+
+An entry's ``keys`` recognise its file by the tensors in it. They map a regular expression for a tensor's name to:
+
+- a shape: a matching tensor must exist, and its shape must begin with these sizes. ``()`` allows any shape;
+- None: no tensor may match.
 
 A checksum is listed only where we have computed it from the file.
 """
@@ -25,14 +32,16 @@ __all__ = [
     "Backbone",
 ]
 
+# References to functions, as "module:function", for the description (`ModelSpec`) of a model.
+
 TIMM = "medvid_standard.layers.timm_weights:recognise"
-"""`ModelSpec.recognises` of a model whose setting ``encoder`` and importer ``timm`` take any network of timm."""
+"""Recognises the weights of any timm network, for a model with a setting ``encoder`` and an importer ``timm``."""
 
 IMPORT_TIMM = "medvid_standard.layers.backbone_import:import_timm"
-"""The importer ``timm`` of a model that holds one network of timm."""
+"""The importer ``timm``: loads such weights into a model that holds one timm network."""
 
 FOR_PYRAMID = "medvid_standard.layers.timm_weights:recognise_for_pyramid"
-"""`ModelSpec.recognises` of a model that lists its backbones with `adapt_to_pyramid`."""
+"""Takes the place of `TIMM` in a model that lists its backbones with `adapt_to_pyramid`."""
 
 VIT_LR_SCALE = 0.05
 """The factor on the learning rate of a pretrained ViT. The rate of new layers would destroy its pretrained features."""
@@ -64,14 +73,15 @@ class Backbone(Weights):
 
 
 def adapt_to_pyramid(backbone: Backbone) -> Backbone:
-    """Return the entry for a model whose `Pyramid` submodule and whose backbone setting are both named ``encoder``."""
+    """Return the entry for a model that wraps its backbone in a `Pyramid`, which gives features at several scales.
+
+    The model must name that submodule ``encoder``, and choose the backbone by the setting ``model.encoder``.
+    """
     lr_scale = {"optimizer.lr_scale": {"encoder.net": VIT_LR_SCALE}} if backbone.is_vit else {}
     return backbone.with_settings({"model.encoder": backbone.architecture, **lr_scale})
 
 
-# `Weights.keys` identifies a weights file. It maps a regular expression for parameter names to the shape of a
-# parameter that must exist, or to None if no parameter may match.
-_RESNET = {
+_PLAIN_RESNET_KEYS = {
     r"conv1\.weight": (64,),
     r".*\.(se|downsample\.2)\..*": None,  # squeeze-and-excitation; a shortcut that pools
 }
@@ -87,7 +97,11 @@ RESNET18 = Backbone(
     sha256="80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612",
     terms="Apache-2.0",
     trained_on="photographs (ImageNet-1k)",
-    keys={**_RESNET, r"layer4\.1\.conv2\.weight": (512, 512, 3, 3), r"layer\d\.(2\.|\d\.conv3).*": None},
+    keys={
+        **_PLAIN_RESNET_KEYS,
+        r"layer4\.1\.conv2\.weight": (512, 512, 3, 3),
+        r"layer\d\.(2\.|\d\.conv3).*": None,  # a third block (ResNet-34), or a bottleneck (ResNet-50)
+    },
 )
 
 RESNET50 = Backbone(
@@ -102,10 +116,10 @@ RESNET50 = Backbone(
     terms="Apache-2.0",
     trained_on="photographs (ImageNet-1k)",
     keys={
-        **_RESNET,
+        **_PLAIN_RESNET_KEYS,
         r"layer3\.5\.conv2\.weight": (256, 256, 3, 3),
         r"layer4\.2\.conv3\.weight": (2048, 512, 1, 1),
-        r"layer3\.6\..*": None,
+        r"layer3\.6\..*": None,  # a seventh block (ResNet-101)
     },
 )
 
@@ -138,7 +152,7 @@ DINOV2_S = Backbone(
     trained_on="everyday images",
     keys={r"encoder\.layer\.0\.layer_scale1\.lambda1": (384,), r"embeddings\.register_tokens": None},
 )
-"""Its keys are those of transformers' ``Dinov2Model``."""
+"""Its tensors have the names of transformers' ``Dinov2Model``."""
 
 _DINOV2_B = replace(
     DINOV2_S,
@@ -204,7 +218,8 @@ def _list_dino(size: str, width: int) -> Iterator[Backbone]:
         )
 
 
-def _describe_surgenet(name: str, architecture: str, key: str, shape: tuple[int, ...]) -> Backbone:
+def _make_surgenet(name: str, architecture: str, key: str, shape: tuple[int, ...]) -> Backbone:
+    """Return the entry of a SurgeNet model, whose file is recognised by the tensor ``key`` of this ``shape``."""
     return Backbone(
         name=name,
         architecture=architecture,
@@ -247,11 +262,11 @@ BACKBONES = (
     _CONVNEXT_T,
     DINOV2_S,
     _DINOV2_B,
-    *_list_dino("small", 384),
-    *_list_dino("base", 768),
-    *_list_dino("large", 1024),
-    _describe_surgenet("surgenet-convnextv2", "convnextv2_tiny", "stages.0.0.grn.gamma", (1, 1, 1, 384)),
-    _describe_surgenet("surgenet-pvtv2", "pvt_v2_b2", "block3.5.attn.kv.weight", (640, 320)),
+    *_list_dino("small", width=384),
+    *_list_dino("base", width=768),
+    *_list_dino("large", width=1024),
+    _make_surgenet("surgenet-convnextv2", "convnextv2_tiny", key="stages.0.0.grn.gamma", shape=(1, 1, 1, 384)),
+    _make_surgenet("surgenet-pvtv2", "pvt_v2_b2", key="block3.5.attn.kv.weight", shape=(640, 320)),
     _MAE,
     _ENDOVIT,
 )

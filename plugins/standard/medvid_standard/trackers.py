@@ -1,9 +1,13 @@
 """Experiment trackers as observers of a run: TensorBoard, Weights & Biases and trackio, through Accelerate.
 
-They receive losses, learning rate, evaluation results, and settings that name neither a patient nor a path. Rows of
-cases, notes, console output and the command line, which contain ids and paths, are never sent.
+A *run* is one training, with its own folder. An *experiment* is a set of runs, such as a cross-validation or a
+comparison of models; each compared configuration is a *row* of its table.
 
-The runs of a cross-validation or a comparison are grouped under its name, and its pooled result is one more run.
+The trackers receive losses, learning rate, evaluation results, and settings that name neither a patient nor a path.
+What contains ids or paths is never sent: results of single cases, notes, console output and the command line.
+
+A tracker groups the runs of an experiment under the experiment's name. A *pooled* result, which combines several runs,
+appears as one more run. Values are logged as ``<prefix>/<name>``, such as ``train/loss`` or ``val/dice``.
 """
 
 import importlib
@@ -64,7 +68,8 @@ def _may_be_sent(key: str, value: Any) -> bool:
         return _SINGLE_WORD.fullmatch(value) is not None and not Path(value).exists()
     if isinstance(value, list):
         return all(_may_be_sent(key, item) for item in value)
-    return key in MAPPING_KEYS  # with parameter names as keys; other mappings may have any keys
+    # The keys of these mappings (``optimizer.lr_scale``) are names of parameters; those of others could be anything.
+    return key in MAPPING_KEYS
 
 
 class Tracker:
@@ -89,8 +94,8 @@ class Tracker:
                 f"{install_command(f'medvid-standard[{self.package}]')}; or leave it out of train.trackers."
             )
         self.config = config
-        self._tracker: Any = None
-        self._result: tuple[int, Mapping[str, float]] | None = None
+        self._tracker: Any = None  # Accelerate's wrapper, once the run starts; its ``tracker`` is the library's object
+        self._final_evaluation: tuple[int, Mapping[str, float]] | None = None  # step and metrics
 
     def list_settings(self, run: Run) -> dict[str, Setting]:
         """Return the hyperparameters, the name of the run's experiment, and its row in the experiment's table.
@@ -131,7 +136,7 @@ class Tracker:
     def medvid_evaluated(self, step: int, final: bool, summary: Mapping[str, float]) -> None:
         """Log a validation; defer the final evaluation, because its split is known only after the run."""
         if final:
-            self._result = step, summary
+            self._final_evaluation = step, summary
         else:
             self._log("val", step, summary)
 
@@ -141,26 +146,30 @@ class Tracker:
         if self._tracker is None:  # it never opened, which has been reported
             return
         logged_values: dict[str, float] = {}
-        if status == "done" and self._result is not None:
-            split = run.record["split"]
-            group = "test" if split == "test" else f"final-{split}"
-            if run.record.get("pooled"):
-                group = f"pooled-{group}"
-            logged_values = self._log(group, *self._result)
+        if status == "done" and self._final_evaluation is not None:
+            step, metrics = self._final_evaluation
+            logged_values = self._log(_choose_final_prefix(run), step, metrics)
             for output, matrix in run.record.get("confusions", {}).items():
                 self.log_confusion(f"confusion/{output}", matrix["classes"], matrix["counts"])
         self.close(status, logged_values)
 
-    def _log(self, group: str, step: int, values: Mapping[str, float]) -> dict[str, float]:
-        """Log numbers as ``group/name``; undefined ones are left out."""
-        numbers = {f"{group}/{name}": float(value) for name, value in values.items() if math.isfinite(value)}
+    def _log(self, prefix: str, step: int, values: Mapping[str, float]) -> dict[str, float]:
+        """Log numbers as ``prefix/name``; undefined ones are left out."""
+        numbers = {f"{prefix}/{name}": float(value) for name, value in values.items() if math.isfinite(value)}
         if self._tracker is not None and numbers:
             self._tracker.log(numbers, step=step)
         return numbers
 
 
+def _choose_final_prefix(run: Run) -> str:
+    """Return the prefix of the final evaluation: ``test`` or, say, ``final-val``; ``pooled-test`` if it is pooled."""
+    split = run.record["split"]
+    prefix = "test" if split == "test" else f"final-{split}"
+    return f"pooled-{prefix}" if run.record.get("pooled") else prefix
+
+
 class TensorBoard(Tracker):
-    """Event files in ``tensorboard/``. If steps are repeated, TensorBoard drops the earlier points."""
+    """Event files in ``tensorboard/``. If a resumed run repeats steps, TensorBoard drops the earlier points."""
 
     package = "tensorboard"
 
@@ -172,7 +181,7 @@ class TensorBoard(Tracker):
         tracker = TensorBoardTracker("tensorboard", run.directory, purge_step=find_resume_step(run) + 1)
         tracker.start()
         if not run.has_begun:
-            # Accelerate itself would create a folder named after the time, which TensorBoard treats as another run
+            # Write the settings directly: Accelerate would put them in a subfolder, which would show as another run.
             for summary in hparams(self.list_settings(run), {}):  # type: ignore[no-untyped-call]
                 tracker.tracker.file_writer.add_summary(summary)
         return tracker
@@ -198,12 +207,11 @@ class WandB(Tracker):
 
         mode = os.environ.get("WANDB_MODE", "offline")
         wandb.setup(wandb.Settings(mode=mode))  # until a run is opened, W&B assumes online mode and contacts its server
-        earlier_runs = sorted(path.name for path in (run.directory / "wandb").glob("*run-*-*"))
         tracker = WandBTracker(
             os.environ.get("WANDB_PROJECT", PROJECT),
             name=name_run(run),
             group=run.record.get("experiment", {}).get("name"),
-            id=earlier_runs[-1].rpartition("-")[2] if earlier_runs else None,
+            id=_find_wandb_id(run),
             resume="allow",
             dir=str(run.directory.resolve()),
             mode=mode,
@@ -222,7 +230,7 @@ class WandB(Tracker):
         return tracker
 
     def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
-        """Log the chart of ``wandb.plot.confusion_matrix``, which itself needs the class of every case or pixel."""
+        """Build W&B's chart from the counts; ``wandb.plot.confusion_matrix`` would need every single prediction."""
         import wandb
 
         fields = {column: column for column in ("Actual", "Predicted", "nPredictions")}
@@ -239,6 +247,15 @@ class WandB(Tracker):
         # If only the final evaluation is repeated, W&B ignores its logged steps as old; the summary still takes them.
         self._tracker.tracker.summary.update(result)
         self._tracker.tracker.finish(exit_code=0 if status == "done" else 1)
+
+
+def _find_wandb_id(run: Run) -> str | None:
+    """Return the W&B id of a resumed run, from its last folder ``wandb/[offline-]run-<time>-<id>``; None if new."""
+    folder_names = sorted(path.name for path in (run.directory / "wandb").glob("*run-*-*"))
+    if not folder_names:
+        return None
+    _, _, run_id = folder_names[-1].rpartition("-")
+    return run_id
 
 
 class Trackio(Tracker):
@@ -282,11 +299,17 @@ def _find_experiment_folder(run: Run) -> Path:
     relative_path = run.record.get("experiment", {}).get("run")
     if not relative_path:
         return directory
-    return next((folder for folder in directory.parents if folder / relative_path == directory), directory)
+    for folder in directory.parents:
+        if folder / relative_path == directory:
+            return folder
+    return directory
 
 
 def _import_trackio(folder: Path) -> None:
-    """Import trackio for a folder, which it reads at import; an earlier run in this process may have used another."""
+    """Import trackio afresh, so that it writes into a folder.
+
+    trackio reads ``TRACKIO_DIR`` only at import, and an earlier run in this process may have used another folder.
+    """
     for name in [name for name in sys.modules if name.partition(".")[0] == "trackio"]:
         del sys.modules[name]
     os.environ["TRACKIO_DIR"] = str(folder)
@@ -297,7 +320,7 @@ def _import_trackio(folder: Path) -> None:
 
 
 def find_resume_step(run: Run) -> int:
-    """Return the step from which a run resumes, later log lines having been removed; 0 for a new run."""
+    """Return the step from which a run resumes; 0 for a new run. Resuming has already cut the log at that step."""
     lines = run.stored.log
     return int(lines[-1]["step"]) if lines else 0
 

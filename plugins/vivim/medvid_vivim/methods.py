@@ -1,8 +1,13 @@
 """The training settings of Vivim's paper, its released code and its ovarian extension. Imports no torch.
 
-``train.method`` selects one of `METHODS`. Each has a ``short`` configuration for small time budgets, and lists the
-``departures`` of this implementation from its source. Where these are a mapping, a departure is reported only if the
-run has the settings that it maps to; ``{}`` means always.
+The *ovarian extension* is a version of the released code for several classes. The setting ``train.method`` selects one
+of `METHODS`, which stand at the end of this file. Each is a `PublishedMethod` with:
+
+- ``settings``: `RECIPE`, overridden by the settings of that source;
+- ``network``: the published network with its cost, from which medvid estimates whether the time budget suffices;
+- ``short``: the configuration for a time budget that does not;
+- ``departures``: sentences on how this implementation differs from the source. In a tuple, all are reported. In a
+  mapping, a sentence is reported only if the training has the settings that it maps to; ``{}`` means always.
 """
 
 from dataclasses import replace
@@ -29,7 +34,8 @@ RECIPE: Settings = {
 }
 """Vivim's default training settings, which presets and methods override."""
 
-# The "full" preset. The loss supervises only the centre frame of a clip, so only that frame's prediction is used.
+# The preset ``full``: the published size.
+# The loss supervises only the centre frame of a clip, so only that frame's prediction is used.
 FULL: Settings = {"model.variant": "mit_b3", "clip.frames": 5, "clip.size": (256, 256), "clip.blend": "centre"}
 
 # The released code: 200 epochs of the recipe, colour jitter sampled for each frame separately, evaluation at 256x256.
@@ -60,7 +66,7 @@ _PAPER_SETTINGS: Settings = {
     ),
 }
 
-# The ovarian extension, without its fan crop and its limit on the number of clips, which METHODS adds.
+# The ovarian extension. Its entry in `METHODS` adds the settings of colour, flips, cropping and precision.
 _OVARIAN_SETTINGS: Settings = {
     **FULL,
     "model.mamba_drop_path": 0.2,
@@ -83,13 +89,15 @@ _OVARIAN_SETTINGS: Settings = {
 PUBLISHED_NETWORK = Candidate(
     summary="Vivim on SegFormer, its published encoder",
     weights="segformer-b3",
-    sides=(96, 128, 160, 192, 224, 256),
+    sides=(96, 128, 160, 192, 224, 256),  # the frame sizes that it can work on
     frames=5,
-    cost=16.0,
-    memory=7.0,
-    least_steps=2000,
+    cost=16.0,  # CPU seconds of a training step, per million input pixels
+    memory=7.0,  # gigabytes of activations, per million input pixels
+    least_steps=2000,  # the optimiser steps that it needs
     output_stride=4,
 )
+
+# -- Configurations for small time budgets
 
 _WIDE_LAYERS = (
     "*.block.[23].*",
@@ -98,7 +106,10 @@ _WIDE_LAYERS = (
     "*.linear_c.[23].*",
     "*.linear_fuse.*",
 )
-"""The last two encoder levels and their decoder inputs. They do not learn at the rate that suits the narrow layers."""
+"""Name patterns of the layers with the most channels: the last two encoder levels and their decoder inputs.
+
+They get a learning rate of their own, because they do not learn at the rate that suits the narrow layers.
+"""
 
 _SHORT_RUN_SETTINGS: Settings = {
     "model.start": "quick",
@@ -123,7 +134,9 @@ _ALL_FRAMES_SETTINGS: Settings = {"loss.frames": "all", "clip.blend": "mean", "c
 _SHORT_ALL_FRAMES_CANDIDATE = replace(
     _SHORT_CANDIDATE, settings={**_SHORT_RUN_SETTINGS, **_ALL_FRAMES_SETTINGS}, frames=2
 )
-"""Neighbouring frames are very similar, so a fixed budget is better spent on more steps than on longer clips."""
+"""Its clips have only two frames: neighbouring frames are very similar, so more steps help more than longer clips."""
+
+# -- The methods
 
 _EMPTY_FRAMES_DEPARTURE = "a frame scores 1, and not 0, if both its prediction and its annotation are empty"
 
@@ -167,7 +180,7 @@ METHODS = (
             "augment.brightness": 0.3,
             "augment.contrast": 0.3,
             "clip.fan_crop": "auto",
-            "clip.max_numerosity": 3,
+            "clip.max_numerosity": 3,  # limits the number of clips
             "train.precision": "fp16",
         },
         network=PUBLISHED_NETWORK,

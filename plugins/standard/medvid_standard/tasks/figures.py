@@ -1,4 +1,11 @@
-"""The figures of each task: confusion matrices, curves, agreement, scores and timelines, as HTML."""
+"""The figures of each task: confusion matrices, curves, agreement, scores and timelines, as HTML.
+
+Each ``render_…_figures`` function draws one *output* (one thing that a model predicts) over all *cases* (videos with
+predictions and ground truth). ``output.classes`` names the output's classes, labels, numbers or points.
+
+The plots themselves come from `medvid.reports.render.figures`; they take the data, a title and an alt text.
+``render_figures(sentences, *plots)`` combines them with the sentences that explain them.
+"""
 
 import math
 from collections.abc import Sequence
@@ -12,6 +19,7 @@ from medvid.formatting import escape_control_characters, joined, number
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.class_order import find_order
 from medvid.prediction.colours import palette, to_hex
+from medvid.prediction.segments import Timeline
 from medvid.prediction.timelines import make_timelines
 from medvid.reports.render import figures
 from medvid.reports.render.figures import RocCurve, render_agreement, render_figures
@@ -27,14 +35,16 @@ from medvid_standard.metrics.anomaly_scores import list_labelled_videos, pool_la
 from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
 
 MAX_TIMELINES = 6
+_MAX_THRESHOLD_ROWS = 10
 
 
 def render_point_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Plot the fraction of frames in which each point lies within a distance, in mm if known, else in pixels."""
-    measured_cases = [case for case in cases if get_distance_unit(case) == "mm"] or list(cases)
-    distances = np.concatenate(
-        [np.empty((0, len(output.classes))), *(compute_point_distances(output, case) for case in measured_cases)]
-    )
+    cases_in_mm = [case for case in cases if get_distance_unit(case) == "mm"]
+    measured_cases = cases_in_mm or list(cases)  # one plot cannot mix units
+    no_frames = np.empty((0, len(output.classes)))
+    distances_by_case = [compute_point_distances(output, case) for case in measured_cases]
+    distances = np.concatenate([no_frames, *distances_by_case])  # [frames of all cases, points]
     if np.isnan(distances).all():
         return render_figures([f"No frame with known {output.name}."])
     unit = get_distance_unit(measured_cases[0])
@@ -52,7 +62,9 @@ def render_point_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
 
 
 def _list_colours(output: OutputSpec) -> list[str]:
-    return [to_hex(colour) for colour in palette(max(3, len(output.classes) + 1))[1:]]
+    """Return a colour for each class, and at least two."""
+    num_colours = max(2, len(output.classes))
+    return [to_hex(colour) for colour in palette(num_colours + 1)[1:]]  # the first is the background's
 
 
 def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
@@ -80,7 +92,8 @@ def _make_roc_curves(output: OutputSpec, predicted: Floats, true: Floats) -> lis
     binary_tasks = list_binary_problems(output, predicted, true)
     if len(binary_tasks) == 1:  # the positive one of two classes, or the only label
         _, scores, is_positive = binary_tasks[0]
-        binary_tasks = [(task_of(output).list_findings(output)[-1], scores, is_positive)]
+        positive_class = task_of(output).list_findings(output)[-1]
+        binary_tasks = [(positive_class, scores, is_positive)]
     return [
         RocCurve(name, scores, is_positive, colours[output.classes.index(name)])
         for name, scores, is_positive in binary_tasks
@@ -101,9 +114,12 @@ def _describe_positive_class(output: OutputSpec, curves: Sequence[RocCurve]) -> 
 def _describe_missing_curves(curves: Sequence[RocCurve]) -> str:
     """Return a sentence on which curves are missing, and why; empty if none is."""
     undefined = [curve.name for curve in curves if math.isnan(curve.area)]
-    num_omitted = len(curves) - len(undefined) - figures.MAX_CURVES
-    caption = f"No curve for {joined(undefined)}: all of these cases have it, or none." if undefined else ""
-    return f"{caption} The first {figures.MAX_CURVES} curves are drawn.".strip() if num_omitted > 0 else caption
+    sentences = []
+    if undefined:
+        sentences.append(f"No curve for {joined(undefined)}: all of these cases have it, or none.")
+    if len(curves) - len(undefined) > figures.MAX_CURVES:
+        sentences.append(f"The first {figures.MAX_CURVES} curves are drawn.")
+    return " ".join(sentences)
 
 
 def render_label_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
@@ -151,7 +167,8 @@ def render_anomaly_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> M
 
 def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the events found against the false alarms, as a curve and as a table from which to choose a threshold."""
-    if not AlarmRule.find(cases[0].alarms, output.name):
+    alarm_rule = AlarmRule.find(cases[0].alarms, output.name)  # the model's own threshold, the same in every case
+    if not alarm_rule:
         return Markup()
     operating_points = compute_alarm_curve(cases, output)
     if not len(operating_points):
@@ -162,21 +179,21 @@ def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Ma
     return render_figures([advice, warning], plot, _tabulate_thresholds(operating_points))
 
 
-def _plot_alarm_curve(operating_points: Floats, ratios: dict[str, float]) -> str:
+def _plot_alarm_curve(operating_points: Floats, model_metrics: dict[str, float]) -> str:
     """Plot the FROC curve of `compute_alarm_curve`, and the model's own operating point; empty without a frame rate."""
-    if not np.isfinite(ratios["false-alarms"]):
+    if not np.isfinite(model_metrics["false-alarms"]):
         return ""
     _, sensitivities, false_alarm_rates, _ = operating_points.T
-    # At low thresholds, false alarms merge and so seem fewer.
+    # At low thresholds, false alarms merge and so seem fewer. Keep the curve from turning back there.
     rising_rates = np.maximum.accumulate(false_alarm_rates)
-    model_point = (ratios["false-alarms"], ratios["events-found"])
+    model_point = (model_metrics["false-alarms"], model_metrics["events-found"])
     axis_labels = ("false alarms an hour", "fraction of events found")
     return figures.plot_froc(rising_rates, sensitivities, model_point, axis_labels)
 
 
 def _tabulate_thresholds(operating_points: Floats) -> TextTable:
-    """Return a table of up to ten operating points of `compute_alarm_curve`."""
-    shown_points = operating_points[figures.subsample_indices(len(operating_points), 10)]
+    """Return a table of some operating points of `compute_alarm_curve`."""
+    shown_points = operating_points[figures.subsample_indices(len(operating_points), _MAX_THRESHOLD_ROWS)]
     rows = [
         [f"{threshold:g}", f"{sensitivity:.0%}", number(false_alarm_rate, 1), f"{false_alarm_time:.1%}"]
         for threshold, sensitivity, false_alarm_rate, false_alarm_time in shown_points
@@ -192,17 +209,12 @@ def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
     if not counts.sum():
         return render_figures([f"No frame with a known {output.name}."])
     shown_cases = _select_cases_by_rank(output, cases)
-    order = find_order(output.classes, (case.true_frames.get(output.name, ()) for case in cases))
-    orders = {output.name: ClassOrder(order.classes)}  # only the training labels can say what is unusual
-    timelines = [make_timelines(case, [output], orders)[0] for case in shown_cases]
-    selection_text = (
-        "all cases" if len(shown_cases) == len(cases) else f"{len(shown_cases)} cases from the worst to the best"
-    )
-    timelines_html = render_legend(timelines[0])
-    for case, timeline in zip(shown_cases, timelines, strict=True):
-        heading = Markup("<h3>{}</h3>").format(escape_control_characters(case.case_id))
-        timelines_html += heading + render_timeline(timeline, has_lanes=False)
-    if timelines[0].is_instant:  # a confusion matrix would count a neighbouring frame as wrong
+    timelines = _make_timelines(output, cases, shown_cases)
+    timelines_html = _render_timelines(shown_cases, timelines)
+    shows_all = len(shown_cases) == len(cases)
+    selection_text = "all cases" if shows_all else f"{len(shown_cases)} cases from the worst to the best"
+    # Instants are events on single frames. They get no confusion matrix, which would count a near miss as wrong.
+    if timelines[0].is_instant:
         return render_figures([f"The labelled and the predicted instants of {selection_text}."]) + timelines_html
 
     # The confusion matrix lists the classes in the order of the timelines.
@@ -215,6 +227,25 @@ def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
         f"The timelines show {selection_text}, sorted by frame accuracy; blank where the ground truth is unknown.",
     ]
     return render_figures(sentences, confusion) + timelines_html
+
+
+def _make_timelines(
+    output: OutputSpec, cases: Sequence[ScoredCase], shown_cases: Sequence[ScoredCase]
+) -> list[Timeline]:
+    """Return the timeline of each shown case. Its classes are in the order found in the ground truth of all cases."""
+    order = find_order(output.classes, (case.true_frames.get(output.name, ()) for case in cases))
+    # Keep only the order of the classes: what is unusual can be judged from the training labels alone.
+    orders = {output.name: ClassOrder(order.classes)}
+    return [make_timelines(case, [output], orders)[0] for case in shown_cases]
+
+
+def _render_timelines(cases: Sequence[ScoredCase], timelines: Sequence[Timeline]) -> Markup:
+    """Return one legend, followed by each case's heading and timeline."""
+    html = render_legend(timelines[0])
+    for case, timeline in zip(cases, timelines, strict=True):
+        heading = Markup("<h3>{}</h3>").format(escape_control_characters(case.case_id))
+        html += heading + render_timeline(timeline, has_lanes=False)
+    return html
 
 
 def _select_cases_by_rank(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ScoredCase]:

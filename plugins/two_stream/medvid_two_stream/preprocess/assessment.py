@@ -5,12 +5,16 @@ poses:  find_poses → describe_people → everybody's joints in each frame, whi
 walk:   assess_walk → analyse_people → pick_patient → measurements, warnings and the overlay of the result page
 ```
 
-A "walk" is the analysed movement of one person.
+A step gets its video and the results of earlier steps as a `Work`, and returns its own result as a `Made`, whose
+``details`` are stored for later steps. A *walk* is the analysed movement of one person.
+
+Poses are estimated only in some frames, the *analysed* frames. ``frames`` lists their numbers in the video, and a
+*frame index* is a position in that list.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -19,6 +23,7 @@ from medvid.formatting import counted
 from medvid_core import Remark
 from medvid_core.arrays import Array
 from medvid_standard.prepare import Made, Work
+from medvid_standard.prepare.stages import PageContent
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
@@ -37,8 +42,11 @@ POSE_RATE = 30
 """The approximate rate of pose estimation, in frames per second, if the video has that many frames."""
 
 _MAX_UNREPORTED_S = 0.2  # if the patient's track is shorter than the video by more, a finding says so
-# Somebody with more than this fraction of the patient's score times height may be the real patient.
+# Another person may be the real patient if their `walking_score` times height exceeds this fraction of the patient's.
 _MIN_RIVAL_FRACTION = 0.3
+_ACTIVITY_WEIGHTS = {Activity.WALKING: 1.0, Activity.TURNING: 0.2, Activity.OTHER: 0.2}
+_REST_WEIGHT = 0.01  # of a frame with any other activity
+
 _OTHERS_LABEL = "not measured"
 _SKELETON_JOINTS = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _SKELETON_INDICES = [[JOINTS.index(f"{side} {name}") for name in _SKELETON_JOINTS] for side in SIDES]
@@ -109,13 +117,13 @@ class _Person:
     @property
     def span_s(self) -> Array:
         """The times of the first and the last pose."""
-        return np.asarray(self.walk.times_s[np.take(self.frame_indices, [0, -1])])
+        first_and_last = [self.frame_indices[0], self.frame_indices[-1]]
+        return np.asarray(self.walk.times_s[first_and_last])
 
     @property
-    def score(self) -> float:
+    def walking_score(self) -> float:
         """The amount of walking, in frames. A frame of other movement counts a fifth, and one at rest hardly at all."""
-        weights = {Activity.WALKING: 1.0, Activity.TURNING: 0.2, Activity.OTHER: 0.2}
-        return sum(weights.get(self.walk.activities[index], 0.01) for index in self.frame_indices)
+        return sum(_ACTIVITY_WEIGHTS.get(self.walk.activities[index], _REST_WEIGHT) for index in self.frame_indices)
 
 
 def analyse_people(poses: Mapping[str, Any], aspect: float = 1.0) -> list[_Person]:
@@ -140,46 +148,56 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
     people = analyse_people(poses, aspect)
     if not people:
         return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
-    candidates = [PatientCandidate(person.score, person.height, person.feet_y) for person in people]
+
+    candidates = [PatientCandidate(person.walking_score, person.height, person.feet_y) for person in people]
     patient = people[pick_patient(candidates, config.who)]
     others = [person for person in people if person is not patient]
-    gait_parameters = measure_walk(patient.walk, poses["frames"], work.case.is_timed)
-    frame_times = FrameTimes(patient.walk.times_s, poses["frames"], work.case.is_timed)
-    no_walk_reason = explain_no_walk(patient.walk)
+
+    frames = poses["frames"]
+    gait_parameters = measure_walk(patient.walk, frames, work.case.is_timed)
+    frame_times = FrameTimes(patient.walk.times_s, frames, work.case.is_timed)
+
+    # A video without a walk is refused if a walk is needed; otherwise it gets a warning.
+    no_walk_reason = explain_no_walk(patient.walk)  # empty if the patient walks
+    refusal = no_walk_reason if config.needs_walk else ""
     warnings = list(_warn_of_others(patient, others, frame_times))
-    if no_walk_reason and not config.needs_walk:
+    if no_walk_reason and not refusal:
         warnings.insert(0, no_walk_reason)
-    patient_frames = np.take(poses["frames"], patient.frame_indices).tolist()
-    made = Made(
+
+    patient_frames = np.take(frames, patient.frame_indices).tolist()
+    return Made(
         details={**patient.record, "frames": patient_frames},
-        measurements=dict.fromkeys(COLUMNS),
+        measurements=dict.fromkeys(COLUMNS),  # every column, still empty; the values are in ``measured``
         measured=gait_parameters,
         findings=[*_describe_tracking(patient, others, frame_times), *_describe_timing(work)],
         cautions=warnings,
-        refusal=no_walk_reason if config.needs_walk else "",
+        refusal=refusal,
+        display=_make_page_content(patient, others, frames, aspect),
     )
-    return _add_display(made, patient, others, poses["frames"], aspect)
 
 
 def _warn_of_others(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
     """Yield a warning for each other person who may be the patient, such as one who has left and come back."""
     advice = "Check on the page that the skeleton lies on the patient."
+    patient_start_s, patient_end_s = patient.span_s
     for other in others:
         start_s, end_s = other.span_s
         span_text = frame_times.describe(other.span_s)
         is_walking = other.walk.num_steps >= MIN_WALK_STEPS
-        is_seen_with_patient = start_s < patient.span_s[1] and patient.span_s[0] < end_s
+        is_seen_with_patient = start_s < patient_end_s and patient_start_s < end_s
         if is_walking and is_seen_with_patient:
             yield f"Several people walk: another one {span_text}. {advice}"
         elif is_walking:
             yield f"The walk {span_text} may be another person's, and is excluded. {advice}"
-        elif other.score * other.height > _MIN_RIVAL_FRACTION * patient.score * patient.height:
+        elif other.walking_score * other.height > _MIN_RIVAL_FRACTION * patient.walking_score * patient.height:
             yield f"Another person {span_text} may be the patient. {advice}"
 
 
 def _describe_tracking(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
     """Yield a sentence each on the time and on the people that are excluded from the measurement."""
-    if np.ptp(patient.span_s) < np.ptp(frame_times.times_s) - _MAX_UNREPORTED_S:
+    tracked_s = np.ptp(patient.span_s)
+    video_s = np.ptp(frame_times.times_s)
+    if tracked_s < video_s - _MAX_UNREPORTED_S:
         yield f"The person is followed {frame_times.describe(patient.span_s)}, and the rest of the video is excluded."
     if others:
         yield f"The measurement excludes {counted(len(others), 'sighting')} of other people."
@@ -190,39 +208,38 @@ def _describe_timing(work: Work) -> Iterator[str]:
         yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
-def _add_display(made: Made, patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> Made:
-    """Return ``made`` with what its page shows: skeleton overlays, activities, heel strikes and angle curves."""
-    return replace(
-        made,
-        display={
-            "frames": frames,
-            "numbers": [],
-            # later colours are less distinct, so the common activities come first
-            "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
-            "lines": _list_overlay_lines(patient, others, aspect),
-            "classes": list(Activity),
-            "activities": patient.walk.activities,
-            "events": list(_list_strikes(patient.walk, frames)),
-            "curves": {
-                axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
-                for axis, curves in trace_angles(patient.walk).items()
-            },
+def _make_page_content(patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> PageContent:
+    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
+    return {
+        "frames": frames,
+        "numbers": [],
+        # The order in which names get their colours. Later ones are less distinct, so common activities come first.
+        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
+        "lines": _list_overlay_lines(patient, others, aspect),
+        "classes": list(Activity),
+        "activities": patient.walk.activities,
+        "events": list(_list_strikes(patient.walk, frames)),
+        "curves": {
+            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
+            for axis, curves in trace_angles(patient.walk).items()
         },
-    )
+    }
 
 
 def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
-    """Yield the label, the frame index and the time of each heel strike."""
+    """Yield the label, the frame number in the video, and the time of each heel strike."""
     for bout in walk.bouts:
         for time_s, side in zip(bout.strikes_s, bout.sides, strict=True):
             label = f"{SIDES[side]} heel strike" if bout.has_known_sides else "heel strike"
-            yield label, round(float(np.interp(time_s, walk.times_s, frames))), round(float(time_s), 2)
+            frame = round(float(np.interp(time_s, walk.times_s, frames)))
+            yield label, frame, round(float(time_s), 2)
 
 
 def _list_overlay_lines(patient: _Person, others: Sequence[_Person], aspect: float) -> list[list[tuple[str, Any]]]:
     """Return the labelled polylines of each frame: the patient's skeleton, and a box around everybody else."""
     lines: list[list[tuple[str, Any]]] = [[] for _ in patient.walk.times_s]
     for index, detected_joints in zip(patient.frame_indices, patient.record["joints"], strict=True):
+        # Draw the joints that the analysis used, back in pixels of the video; where it has none, the detected ones.
         corrected_joints = patient.walk.joints[index] / (aspect, 1)
         joints = np.where(np.isnan(corrected_joints), detected_joints, corrected_joints).round(1)
         lines[index] += [(side, joints[limb].tolist()) for side, limb in zip(SIDES, _SKELETON_INDICES, strict=True)]

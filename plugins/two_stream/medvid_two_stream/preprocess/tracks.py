@@ -4,7 +4,9 @@
 boxes of each frame → link_detections → tracks → choose_patient_track → interpolate_track → one box per frame
 ```
 
-A box is (left, top, right, bottom) in pixels. A "merged" box is one detection that contains two people.
+A box is (left, top, right, bottom) in pixels; the type `Boxes` is an array of one box [4] or of several [N,4].
+A *merged* box is one detection that contains two people. A *companion* is somebody who walks along with the
+best-scoring person, such as an assistant. ``max_missing`` is the number of frames that a track may go without a box.
 """
 
 import statistics
@@ -14,6 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_two_stream.preprocess.boxes import Boxes, compute_centres, compute_iou
 from medvid_two_stream.preprocess.matching import contains_two_people, match_boxes
@@ -28,8 +31,10 @@ MIN_TRACK_FRAMES = 4
 _NUM_RECENT_BOXES = 15  # number of recent boxes that determine a person's size
 _NUM_VELOCITY_BOXES = 6  # number of recent boxes from which the velocity is estimated
 _DUPLICATE_IOU = 0.5  # intersection over union above which two boxes show the same person
-_COMPANION_RATIO = 0.6  # people with this fraction of the best score and height walk about as far and as long
+_COMPANION_RATIO = 0.6  # a companion has at least this fraction of the best person's score, and of their height
 _FEET_TOLERANCE = 0.03  # fraction of the height: if feet differ by less, people are equally near to the camera
+_TREADMILL_DISTANCE = 0.1  # added to every distance, because nobody moves forward on a treadmill
+_CAMERA_DISTANCE_HEIGHTS = 2  # the assumed distance of the camera, in body heights
 
 
 class PatientCandidate(NamedTuple):
@@ -83,7 +88,9 @@ class BoxTrack:
         earlier = max(0, len(self.frames) - _NUM_VELOCITY_BOXES)
         num_frames = self.frames[-1] - self.frames[earlier]
         displacement = (compute_centres(self.boxes[-1][None]) - compute_centres(self.boxes[earlier][None]))[0]
-        predicted_box: Boxes = self.boxes[-1] + np.tile(displacement / num_frames * (frame - self.frames[-1]), 2)
+        velocity = displacement / num_frames  # x and y, in pixels per frame
+        shift = velocity * (frame - self.frames[-1])
+        predicted_box: Boxes = self.boxes[-1] + np.tile(shift, 2)  # both corners move alike
         return predicted_box
 
 
@@ -114,8 +121,8 @@ def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTr
 
 def _has_ended(track: BoxTrack, boxes: Boxes, frame: int, max_missing: int) -> bool:
     """Return whether a track has been lost for too long, or turns out to have followed two people."""
-    is_lost = frame - track.last_frame > max_missing + 1
-    if is_lost:
+    num_missing = frame - track.last_frame - 1
+    if num_missing > max_missing:
         return True
     _, track_height = track.estimate_size()
     return contains_two_people(track.predict_box(frame), track_height, boxes)
@@ -138,7 +145,7 @@ def _extend_tracks(tracks: Sequence[BoxTrack], boxes: Boxes, frame: int) -> list
 
 
 def _select_new_people(boxes: Boxes, used_indices: list[int]) -> Boxes:
-    """Return the boxes of untracked people. A second box of a tracked person, such as one without a foot, is none."""
+    """Return the boxes of untracked people: those that overlap no used box enough to show the same person."""
     is_new_person = np.ones(len(boxes), bool)
     if used_indices:
         is_new_person = compute_iou(boxes, boxes[used_indices]).max(1) <= _DUPLICATE_IOU
@@ -146,18 +153,11 @@ def _select_new_people(boxes: Boxes, used_indices: list[int]) -> Boxes:
 
 
 def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, width: int) -> BoxTrack:
-    """Return the track of the patient.
-
-    1. Each track is scored by how long and how far the person walks.
-    2. The best track has the largest product of score and height. The height counts because single limbs, and people
-       who pass in the background, move just as far.
-    3. Tracks with at least 60 % of the best one's score and height walk along with it. ``who`` decides which of them
-       is the patient; the others are assistants.
+    """Score each track by how long and how far the person walks, and return the track that `pick_patient` chooses.
 
     Args:
         tracks: all tracks.
-        who: ``shorter`` chooses the shortest of them, as Walk_Video_PyTorch does. ``walker`` chooses the one nearest to
-            the camera, whose feet are lowest in the frame; if several are equally near, the shortest of those.
+        who: ``shorter`` or ``walker``; see `pick_patient`.
         num_frames: length of the video.
         width: width of the frame in pixels.
 
@@ -182,49 +182,63 @@ def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, 
 def pick_patient(people: Sequence[PatientCandidate], who: str) -> int:
     """Return the index of the patient among the tracked people.
 
-    `choose_patient_track` describes the rule.
+    1. The best person has the largest product of score and height. The height counts because single limbs, and people
+       who pass in the background, move just as far.
+    2. The patient is the best person or a companion.
+    3. With ``who="walker"``, only those nearest to the camera remain: their feet are lowest in the frame.
+       ``who="shorter"`` skips this step, as the published code (Walk_Video_PyTorch) does.
+    4. The shortest of the remaining people is the patient; the others are assistants.
     """
-    scores, heights, feet = np.transpose(people)
+    scores, heights, feet_y = np.transpose(people)
     best = int(np.argmax(scores * heights))
+
     walks_as_much = scores >= _COMPANION_RATIO * scores[best]
     is_about_as_tall = heights >= _COMPANION_RATIO * heights[best]
-    companions = np.flatnonzero(walks_as_much & is_about_as_tall)  # the best one is among them
+    remaining = np.flatnonzero(walks_as_much & is_about_as_tall)
+
     if who == "walker":
-        lowest_feet = feet[companions].max()
-        is_nearest_to_camera = feet[companions] >= lowest_feet - _FEET_TOLERANCE * heights[best]
-        companions = companions[is_nearest_to_camera]
-    return int(companions[np.argmin(heights[companions])])
+        lowest_feet_y = feet_y[remaining].max()  # y grows downwards
+        is_nearest_to_camera = feet_y[remaining] >= lowest_feet_y - _FEET_TOLERANCE * heights[best]
+        remaining = remaining[is_nearest_to_camera]
+
+    return int(remaining[np.argmin(heights[remaining])])
 
 
 def _score_track(track: BoxTrack, num_frames: int, width: int) -> float:
     """Return the fraction of the video in which a person is seen, times the distance that the person covers.
 
     The distance is the sideways travel as a fraction of the frame's width, or the change in size of somebody who comes
-    nearer. A tenth is added, because nobody moves forward on a treadmill.
+    nearer, whichever is larger.
     """
     centres_x = compute_centres(np.array(track.boxes))[:, 0]
-    travel = float(np.ptp(np.percentile(centres_x, [5, 95]))) / width
+    leftmost, rightmost = np.percentile(centres_x, [5, 95])
+    sideways = float(rightmost - leftmost) / width
+    distance = max(sideways, _measure_approach(track))
     visible_fraction = (len(track.frames) + len(track.merged_frames)) / num_frames
-    return visible_fraction * (0.1 + max(travel, _measure_approach(track)))
+    return visible_fraction * (_TREADMILL_DISTANCE + distance)
 
 
 def _measure_approach(track: BoxTrack) -> float:
-    """Return how much a person comes nearer or moves away: the absolute log ratio of final to initial height."""
+    """Return how much a person comes nearer or moves away: the absolute log ratio of final to initial height.
+
+    The height in the image is inversely proportional to the distance from the camera, so this is roughly the distance
+    covered, as a fraction of the distance from the camera.
+    """
     first, _, last = (np.median(third) for third in np.array_split(track.heights, 3))
     log_ratio = abs(float(np.log(max(last, 1) / max(first, 1))))
     return 1.5 * log_ratio  # the middles of the first and the last third span only two thirds of the track
 
 
 def measure_distance_walked(track: BoxTrack) -> float:
-    """Return roughly how far a person moves, in body heights, if the camera is static and two heights away."""
+    """Return roughly how far a person moves, in body heights, sideways or in depth, if the camera is static."""
     sideways = np.ptp(compute_centres(np.array(track.boxes))[:, 0]) / max(1.0, np.median(track.heights))
-    return max(float(sideways), 2 * _measure_approach(track))
+    return max(float(sideways), _CAMERA_DISTANCE_HEIGHTS * _measure_approach(track))
 
 
 def stabilise_stationary_track(track: BoxTrack, detections: Sequence[Boxes]) -> BoxTrack:
     """Give a person who stays in one place a single box for all frames, which contains all motion there.
 
-    The track of somebody who moves on, or is seen as a whole, is returned unchanged; see `fit_stationary_box`.
+    If `fit_stationary_box` finds that no such box is called for, as for somebody who walks on, the track is unchanged.
 
     Args:
         track: of the person, or of a part of the body.
@@ -241,13 +255,18 @@ def interpolate_track(track: BoxTrack, max_missing: int) -> tuple[list[int], Box
 
     Frames that show the person in a merged box do not count as a gap; there the box is interpolated too.
     """
+    boxed_frames = _find_longest_segment(track, max_missing)
+    boxes = np.array([box for frame, box in zip(track.frames, track.boxes, strict=True) if frame in boxed_frames])
+    all_frames = np.arange(boxed_frames[0], boxed_frames[-1] + 1)
+    edges = [np.interp(all_frames, boxed_frames, edge) for edge in boxes.T]  # left, top, right, bottom
+    return all_frames.tolist(), np.stack(edges, axis=1)
+
+
+def _find_longest_segment(track: BoxTrack, max_missing: int) -> Array:
+    """Split a track at its long gaps, and return those frames of the longest part that have the person's own box."""
     visible_frames = np.array(sorted({*track.frames, *track.merged_frames}))
-    segment_starts = np.flatnonzero(np.diff(visible_frames) > max_missing + 1) + 1
-    segments = np.split(visible_frames, segment_starts)
-    # Only the frames with a box of this person alone can be interpolated between.
-    boxed_frames = [np.intersect1d(segment, track.frames) for segment in segments]
-    longest_segment = max(filter(len, boxed_frames), key=np.ptp)
-    boxes = np.array([box for frame, box in zip(track.frames, track.boxes, strict=True) if frame in longest_segment])
-    frames = np.arange(longest_segment[0], longest_segment[-1] + 1)
-    edges = [np.interp(frames, longest_segment, edge) for edge in boxes.T]
-    return frames.tolist(), np.stack(edges, axis=1)
+    gap_lengths = np.diff(visible_frames) - 1
+    segment_starts = np.flatnonzero(gap_lengths > max_missing) + 1
+    segments = [np.intersect1d(segment, track.frames) for segment in np.split(visible_frames, segment_starts)]
+    longest: Array = max((frames for frames in segments if len(frames)), key=lambda frames: frames[-1] - frames[0])
+    return longest

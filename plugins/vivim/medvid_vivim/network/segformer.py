@@ -1,7 +1,10 @@
 """The Mix Transformer encoder of SegFormer (Xie et al., NeurIPS 2021), under Hugging Face's parameter names.
 
-Frames are independent here: M = B*T of them form the batch. All layer norms have eps 1e-5, which the published
-checkpoints actually use, although their configuration says 1e-6.
+Shapes: B clips of T frames. Frames are independent here, so M = B*T of them form the batch. At each of the encoder's
+four *levels* (resolutions), a frame is an h x w grid of L = h*w tokens with C channels. `DropPath` and `GridConv` also
+serve Vivim's Mamba layers, which work on whole clips.
+
+All layer norms have eps 1e-5, which the published checkpoints actually use, although their configuration says 1e-6.
 """
 
 import math
@@ -54,13 +57,13 @@ def reshape_to_grid(tokens: Tensor, *grid: int) -> Tensor:
 class PatchEmbedding(nn.Module):
     """Overlapping patches: [M,C,H,W] -> tokens [M,h*w,C'] in raster order, h and w."""
 
-    def __init__(self, in_channels: int, width: int, kernel: int, stride: int) -> None:
+    def __init__(self, in_channels: int, channels: int, kernel: int, stride: int) -> None:
         super().__init__()
-        self.proj = nn.Conv2d(in_channels, width, kernel, stride, padding=kernel // 2)
-        self.layer_norm = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
+        self.proj = nn.Conv2d(in_channels, channels, kernel, stride, padding=kernel // 2)
+        self.layer_norm = nn.LayerNorm(channels, eps=LAYER_NORM_EPS)
 
     def forward(self, x: Tensor) -> tuple[Tensor, int, int]:
-        """Embed frames."""
+        """Return the tokens, and the height and width of their grid."""
         x = self.proj(x)
         height, width = x.shape[2:]
         return self.layer_norm(x.flatten(2).transpose(1, 2)), height, width
@@ -69,16 +72,16 @@ class PatchEmbedding(nn.Module):
 class EfficientSelfAttention(nn.Module):
     """Attention whose keys and values come from the grid reduced by a strided convolution."""
 
-    def __init__(self, width: int, heads: int, reduction: int) -> None:
+    def __init__(self, channels: int, heads: int, reduction: int) -> None:
         super().__init__()
         self.heads = heads
         self.reduction = reduction
-        self.query = nn.Linear(width, width)
-        self.key = nn.Linear(width, width)
-        self.value = nn.Linear(width, width)
+        self.query = nn.Linear(channels, channels)
+        self.key = nn.Linear(channels, channels)
+        self.value = nn.Linear(channels, channels)
         if reduction > 1:
-            self.sr = nn.Conv2d(width, width, reduction, reduction)
-            self.layer_norm = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
+            self.sr = nn.Conv2d(channels, channels, reduction, reduction)
+            self.layer_norm = nn.LayerNorm(channels, eps=LAYER_NORM_EPS)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
@@ -104,19 +107,23 @@ class EfficientSelfAttention(nn.Module):
 class Attention(nn.Module):
     """Self-attention and its output projection, named as in the checkpoints."""
 
-    def __init__(self, width: int, heads: int, reduction: int) -> None:
+    def __init__(self, channels: int, heads: int, reduction: int) -> None:
         super().__init__()
         # the checkpoints call it `self`, which cannot be written as an attribute
-        self.add_module("self", EfficientSelfAttention(width, heads, reduction))
-        self.output = nn.ModuleDict({"dense": nn.Linear(width, width)})
+        self.add_module("self", EfficientSelfAttention(channels, heads, reduction))
+        self.output = nn.ModuleDict({"dense": nn.Linear(channels, channels)})
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
-        return cast(Tensor, self.output["dense"](self.get_submodule("self")(tokens, height, width)))
+        attended = self.get_submodule("self")(tokens, height, width)
+        return cast(Tensor, self.output["dense"](attended))
 
 
 class GridConv(nn.Module):
-    """Applies a depth-wise convolution, over frames or over clips and padded with zeros, to tokens on their grid."""
+    """Applies a zero-padded depth-wise convolution to tokens on their grid: 2D within frames, or 3D over clips.
+
+    ``dwconv`` only holds the parameters; `depthwise_conv` computes the result, on channels-last tensors.
+    """
 
     def __init__(self, dwconv: nn.Conv2d | nn.Conv3d) -> None:
         super().__init__()
@@ -124,34 +131,40 @@ class GridConv(nn.Module):
 
     def forward(self, tokens: Tensor, grid: Grid) -> Tensor:
         """Tokens [B,T*h*w,C] -> [B,T*h*w,C]."""
-        weight = self.dwconv.weight.flatten(1, -3)  # [C,1,3,3] over frames, [C,3,3,3] over clips
-        return depthwise_conv(torch.unflatten(tokens, 1, grid), weight, cast(Tensor, self.dwconv.bias)).flatten(1, 3)
+        # Both kernels become [C,frames,3,3]: a 2D one already is [C,1,3,3], and a 3D one goes from [C,1,3,3,3].
+        weight = self.dwconv.weight.flatten(1, -3)
+        bias = cast(Tensor, self.dwconv.bias)
+        volume = torch.unflatten(tokens, 1, grid)  # [B,T,h,w,C]
+        return depthwise_conv(volume, weight, bias).flatten(1, 3)
 
 
 class MixFFN(nn.Module):
     """Feed-forward layer with a depth-wise convolution and exact GELU, fourfold hidden width."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, channels: int) -> None:
         super().__init__()
-        self.dense1 = nn.Linear(width, 4 * width)
-        self.dwconv = GridConv(nn.Conv2d(4 * width, 4 * width, 3, padding=1, groups=4 * width))
-        self.dense2 = nn.Linear(4 * width, width)
+        hidden_channels = 4 * channels
+        self.dense1 = nn.Linear(channels, hidden_channels)
+        self.dwconv = GridConv(nn.Conv2d(hidden_channels, hidden_channels, 3, padding=1, groups=hidden_channels))
+        self.dense2 = nn.Linear(hidden_channels, channels)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
-        return cast(Tensor, self.dense2(F.gelu(self.dwconv(self.dense1(tokens), (1, height, width)))))
+        single_frame_grid = (1, height, width)
+        hidden = self.dwconv(self.dense1(tokens), single_frame_grid)
+        return cast(Tensor, self.dense2(F.gelu(hidden)))
 
 
 class SegformerLayer(nn.Module):
     """x + Attention(LN x), then x + MixFFN(LN x); drop-path acts frame by frame."""
 
-    def __init__(self, width: int, heads: int, reduction: int, drop_path: float = 0.0) -> None:
+    def __init__(self, channels: int, heads: int, reduction: int, drop_path: float = 0.0) -> None:
         super().__init__()
-        self.layer_norm_1 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
-        self.attention = Attention(width, heads, reduction)
+        self.layer_norm_1 = nn.LayerNorm(channels, eps=LAYER_NORM_EPS)
+        self.attention = Attention(channels, heads, reduction)
         self.drop_path = DropPath(drop_path)
-        self.layer_norm_2 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
-        self.mlp = MixFFN(width)
+        self.layer_norm_2 = nn.LayerNorm(channels, eps=LAYER_NORM_EPS)
+        self.mlp = MixFFN(channels)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
@@ -168,18 +181,13 @@ class MixTransformer(nn.Module):
     def __init__(self, config: VivimConfig) -> None:
         super().__init__()
         widths = config.level_widths
-        depths = config.level_depths
         input_widths = (config.in_channels, *widths[:-1])
         kernels_and_strides = ((7, 4), (3, 2), (3, 2), (3, 2))
         self.patch_embeddings = nn.ModuleList(
             PatchEmbedding(in_channels, width, kernel, stride)
             for in_channels, width, (kernel, stride) in zip(input_widths, widths, kernels_and_strides, strict=True)
         )
-        rates = (compute_drop_path_rate(config.encoder_drop_path, block, sum(depths)) for block in range(sum(depths)))
-        self.block = nn.ModuleList(
-            nn.ModuleList(SegformerLayer(width, heads, reduction, next(rates)) for _ in range(depth))
-            for width, heads, reduction, depth in zip(widths, config.heads, config.reductions, depths, strict=True)
-        )
+        self.block = nn.ModuleList(_build_blocks(config, level) for level in range(len(widths)))
         self.apply(init_segformer)
 
     def forward(self, x: Tensor, level: int, extra_tokens: Tensor | None = None) -> Tensor:
@@ -190,6 +198,19 @@ class MixTransformer(nn.Module):
         for layer in cast(nn.ModuleList, self.block[level]):
             tokens = layer(tokens, height, width)
         return reshape_to_grid(tokens, height, width)
+
+
+def _build_blocks(config: VivimConfig, level: int) -> nn.ModuleList:
+    """Build the blocks of one level. Their drop-path rate rises over the blocks of all levels."""
+    depths = config.level_depths
+    first_block = sum(depths[:level])
+    blocks = nn.ModuleList()
+    for block_index in range(first_block, first_block + depths[level]):
+        drop_path = compute_drop_path_rate(config.encoder_drop_path, block_index, num_blocks=sum(depths))
+        blocks.append(
+            SegformerLayer(config.level_widths[level], config.heads[level], config.reductions[level], drop_path)
+        )
+    return blocks
 
 
 def init_segformer(module: nn.Module) -> None:

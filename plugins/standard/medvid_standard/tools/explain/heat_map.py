@@ -1,5 +1,9 @@
 """Render attribution maps as heat maps over a video: an overlay video and a sheet of stills.
 
+Maps are of two kinds. *Signed* maps (integrated gradients) have a value for each pixel, which is negative for evidence
+against the explained class. *Unsigned* maps (Grad-CAM) are coarse and never negative. *Heat* is a map scaled to [-1, 1]
+for drawing. The *source* is the original video; *model pixels* are those of the resized frames that the network saw.
+
 If a model reads several inputs, such as images and optical flow, each gets its own video and sheet.
 """
 
@@ -45,7 +49,8 @@ NEGATIVE_COLOUR = (30, 110, 255)
 
 _MAX_OPACITY = 0.8
 _MIN_VISIBLE_STRENGTH = 0.05  # up to this fraction of full strength, the image is left unchanged
-_BLUR_SIGMA_FRACTION = 0.015  # of the image's longer side; for per-pixel maps
+_OPACITY_EXPONENT = 0.7  # below 1, so that weak evidence is more visible than on a linear scale
+_BLUR_SIGMA_FRACTION = 0.015  # of the image's longer side; for signed maps
 _SATURATION_PERCENTILE = 99.5  # of signed maps, in which a few pixels have far larger values than all others
 _NUM_STILLS = 6
 
@@ -59,7 +64,8 @@ class HeatMap:
         signed: whether negative values, evidence against the target, have a meaning.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the video in pixels.
-        adaptation: the video's test-time normalisation. Nothing is drawn outside the region that the network saw.
+        adaptation: how the video was changed at test time to resemble the training videos, for example by rotating it.
+            Drawing undoes this, and draws nothing outside the region that the network saw.
     """
 
     values: Tensor
@@ -70,7 +76,7 @@ class HeatMap:
 
     @functools.cached_property
     def smoothed_values(self) -> Tensor:
-        """The values to draw. Per-pixel maps are too noisy to read, so they are blurred slightly."""
+        """The values to draw. Signed maps are too noisy to read, so they are blurred slightly."""
         if not self.signed:
             return self.values
         sigma = max(0.5, _BLUR_SIGMA_FRACTION * max(self.values.shape[-2:]))
@@ -82,11 +88,13 @@ class HeatMap:
     def saturation_value(self) -> float:
         """The value that is drawn at full strength; 0 if there is nothing to draw."""
         strengths = self.smoothed_values.abs().numpy()
-        return float(np.percentile(strengths, _SATURATION_PERCENTILE) if self.signed else strengths.max())
+        if self.signed:
+            return float(np.percentile(strengths, _SATURATION_PERCENTILE))
+        return float(strengths.max())
 
     @property
     def frame_strengths(self) -> Floats:
-        """One number per frame, [T]: the sum of signed values, the largest of others."""
+        """One number per frame, [T]: the sum of a signed map, or the maximum of an unsigned one."""
         flat = self.values.flatten(1)
         strengths: Floats = (flat.sum(1) if self.signed else flat.amax(1)).numpy()
         return strengths
@@ -94,16 +102,21 @@ class HeatMap:
     def resample(self, frame_indices: Sequence[int], size: tuple[int, int]) -> Floats:
         """Return the values to draw on some frames at a given height and width, [n,H,W], in [-1, 1]."""
         heat_maps = np.empty((len(frame_indices), *size), np.float32)
-        for heat_map, frame_index in zip(heat_maps, frame_indices, strict=True):  # one at a time at the source's size
-            block = FrameBlock(
-                [frame_index], self.smoothed_values[frame_index, None, None], self.affine, self.source_size
-            )
-            upright = restore_block(block, self.adaptation)
-            values = resample_to_source(upright.probabilities, upright.affine, self.source_size)
+        for position, frame_index in enumerate(frame_indices):  # only one frame at a time has the source's size
+            values = self._map_to_source(frame_index)
             if size != self.source_size:
                 values = F.interpolate(values, size=size, mode="bilinear", align_corners=False)
-            heat_map[:] = (values[0, 0] / (self.saturation_value or 1.0)).clamp_(-1, 1).numpy()
+            heat = values[0, 0] / (self.saturation_value or 1.0)
+            heat_maps[position] = heat.clamp_(-1, 1).numpy()
         return heat_maps
+
+    def _map_to_source(self, frame_index: int) -> Tensor:
+        """Return the smoothed values of one frame in pixels of the source, [1,1,H,W]."""
+        # The values take the same way back as predicted masks do, so they pose as a block of mask probabilities.
+        values = self.smoothed_values[frame_index, None, None]
+        block = FrameBlock([frame_index], values, self.affine, self.source_size)
+        restored = restore_block(block, self.adaptation)
+        return resample_to_source(restored.probabilities, restored.affine, self.source_size)
 
 
 def draw_heat(image: Bytes, heat: Floats) -> Bytes:
@@ -116,20 +129,19 @@ def draw_heat(image: Bytes, heat: Floats) -> Bytes:
     Returns:
         uint8 [H,W,3].
     """
-    strength = np.abs(heat)
-    # The exponent below 1 makes weak evidence more visible than a linear scale would.
-    opacity = _MAX_OPACITY * (np.maximum(0, strength - _MIN_VISIBLE_STRENGTH) / (1 - _MIN_VISIBLE_STRENGTH)) ** 0.7
+    visible_strength = np.maximum(0, np.abs(heat) - _MIN_VISIBLE_STRENGTH) / (1 - _MIN_VISIBLE_STRENGTH)  # 0 to 1
+    opacity = _MAX_OPACITY * visible_strength**_OPACITY_EXPONENT
     transparency = 1 - opacity
     is_positive = heat > 0
     blended = np.empty_like(image)
-    for channel, colours in enumerate(np.array([POSITIVE_COLOUR, NEGATIVE_COLOUR], np.float32).T):
-        colour = np.where(is_positive, *colours)
+    for channel in range(3):
+        colour = np.where(is_positive, np.float32(POSITIVE_COLOUR[channel]), np.float32(NEGATIVE_COLOUR[channel]))
         blended[..., channel] = np.rint(transparency * image[..., channel] + opacity * colour)
     return blended
 
 
 def choose_stills(strengths: Floats) -> list[int]:
-    """Return the frames of a sheet: equispaced, one of them moved to the strongest frame [T]."""
+    """Return evenly spaced frames for a sheet. The strongest frame, by ``strengths`` [T], replaces the nearest one."""
     frame_indices = [round(frame) for frame in np.linspace(0, len(strengths) - 1, min(_NUM_STILLS, len(strengths)))]
     strongest = int(strengths.argmax())
     nearest = min(range(len(frame_indices)), key=lambda position: abs(frame_indices[position] - strongest))
@@ -157,7 +169,7 @@ def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[st
     Raises:
         DataError: a frame cannot be read.
     """
-    track = Track(
+    strength_curve = Track(
         title=curve_label,
         curve=heat.frame_strengths.astype(np.float64),
         bands=None,
@@ -166,16 +178,21 @@ def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[st
         colours=(POSITIVE_COLOUR, NEGATIVE_COLOUR),
     )
     height, width = heat.source_size
-    size = compute_display_size(height, width, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
+    video_size = compute_display_size(height, width, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
     still_size = compute_display_size(height, width, MIN_STILL_SIDE, MAX_STILL_SIDE, case.shown_aspect)
-    captions: Captions = make_captions(caption_lines, [track], size)
+    captions: Captions = make_captions(caption_lines, [strength_curve], video_size)
     still_indices = choose_stills(heat.frame_strengths)
+
+    # One pass over the frames writes the video and collects the stills.
     stills = []
     with VideoWriter(stem.with_name(f"{stem.name}.webm"), case.fps, times_s=case.times_s) as writer:
         for frame_index, image in enumerate(iterate_redacted_frames(case, range(case.frames))):
-            overlay = draw_heat(resize_image(image, size), heat.resample([frame_index], size)[0])
-            writer.append(np.asarray(stack_images(captions.render_at(frame_index), Image.fromarray(overlay))))
+            overlay = draw_heat(resize_image(image, video_size), heat.resample([frame_index], video_size)[0])
+            captioned = stack_images(captions.render_at(frame_index), Image.fromarray(overlay))
+            writer.append(np.asarray(captioned))
             if frame_index in still_indices:
-                small = resize_image(image, still_size)
-                stills.append(Still(format_frame_label(case, frame_index), small, resize_image(overlay, still_size)))
-    add_captions(draw_strip(stills), caption_lines, [track]).save(stem.with_name(f"{stem.name}.png"))
+                label = format_frame_label(case, frame_index)
+                stills.append(Still(label, resize_image(image, still_size), resize_image(overlay, still_size)))
+
+    sheet = add_captions(draw_strip(stills), caption_lines, [strength_curve])
+    sheet.save(stem.with_name(f"{stem.name}.png"))
