@@ -1,19 +1,24 @@
 """Group DICOM frames into cines and sort them by time, by the same rules for multi-frame and single-frame files.
 
 A cine is a video of one slice, such as one heart beat in cardiac MR. An export mixes the frames of many cines, in any
-order. `medvid_standard.formats.series` passes their metadata to `arrange`, which works in four steps:
+order. `medvid_standard.formats.series` passes their metadata to `arrange`, which works in five steps:
 
 1. Group the frames by series (`_group_by_series`).
-2. Divide a series by image type, size and echo, so that magnitude and phase images part (`_group_by_image_type`).
+2. Divide a series by image type, size and echo, e.g. into magnitude and velocity images (`_group_by_image_type`).
 3. Divide these groups by their plane in space (`_group_by_slice`).
-4. Sort each slice by trigger time, else by cardiac phase, else by acquisition time (`_order_by_time`).
-   InstanceNumber, which has no defined meaning, is the last resort. A slice that was acquired twice gives two cines.
+4. Sort the frames of each slice by time (`_order_by_time`). A slice that was acquired twice gives two cines.
+5. Label the cines (`_label_cines`).
 
 Example: a series of 75 files, with 3 positions and 25 trigger times, gives the cines ``slice-01`` to ``slice-03``.
 
-The *trigger time* of a frame is the time since the last ECG trigger, its *phase* is its rank within the heart beat, and
-its *clock time* is the time of day. Frames that form no cine raise no error: they are returned as a `Cine` whose
-``fault`` gives the reason.
+Terms:
+
+- The *trigger time* of a frame is the time since the last ECG trigger, and its *phase* is its rank within the heart
+  beat. Both are *cardiac times*. Its *clock time* is the time of day.
+- A *plane* is one position and orientation in space. A *slice* is usually one plane, but may be several close ones if
+  the position drifts during the heart beat.
+- A *scan* is the series that share patient, study and SeriesDescription.
+- A *fault* says why frames form no cine. It is not raised, but returned in `Cine.fault`.
 """
 
 import itertools
@@ -51,9 +56,8 @@ _JITTER_MS = 0.1  # the tolerance for rounding in echo times
 _DAY_S = 86_400
 _DRIFT_MM = 4.0  # how far the position of a slice may move if its thickness is unknown
 
-# Limits on a time step, as multiples of the median step.
-_REGULAR_STEP_TOLERANCE = 0.2
-_MIN_GAP_STEP = 1.7
+_REGULAR_STEP_TOLERANCE = 0.2  # a time step is regular if it is within this fraction of the median step
+_MIN_GAP_STEP = 1.7  # among regular steps, one above this multiple of the median step means that frames are missing
 
 VOLUME_FAULT = (
     "Each frame lies in another plane: these are the slices of a volume or a localiser, with no time axis, and no "
@@ -98,8 +102,9 @@ class Cine:
     Attributes:
         frames: in order of time.
         label: distinguishes it from the other cines of the same files, such as ``slice-03``; empty if there are none.
-        is_timed: whether the headers confirm that the frames are consecutive in time.
-        notes: see `medvid_core.data.cases.Case`.
+        is_timed: whether the headers confirm that the frames are consecutive in time. If not, they may be separate
+            still images.
+        notes: warnings for the user.
         fault: why the frames are no cine; empty if they are one.
     """
 
@@ -136,20 +141,11 @@ def arrange(frames: Iterable[Frame], hash_pixels: Callable[[Frame], Hashable]) -
     return _label_cines(keyed_cines)
 
 
-def _number_series(all_series: list[list[Frame]]) -> list[tuple[int, list[Frame]]]:
-    """Return the series in order, each with its SeriesNumber; or with 1, 2, … if those numbers are not distinct."""
-    ordered = sorted(all_series, key=lambda series: series[0].series_number or 0)
-    numbers = [int(series[0].series_number or 0) for series in ordered]
-    if not are_distinct(numbers):
-        return list(enumerate(ordered, 1))
-    return list(zip(numbers, ordered, strict=True))
-
-
 def _arrange_slices(
     frames: list[Frame], series_number: int, type_number: int, hash_pixels: Callable[[Frame], Hashable]
 ) -> list[_KeyedCine]:
     """Return the cines in the frames of one series and image type (steps 3 and 4)."""
-    cines_by_slice = [_cines_of_slice(slice_frames, hash_pixels) for slice_frames in _group_by_slice(frames)]
+    cines_by_slice = [_make_slice_cines(slice_frames, hash_pixels) for slice_frames in _group_by_slice(frames)]
     has_one_frame_per_slice = all(cine.fault == SINGLE_FRAME_FAULT for cines in cines_by_slice for cine in cines)
     if len(cines_by_slice) > 1 and has_one_frame_per_slice:
         return [(None, Cine(tuple(frames), fault=VOLUME_FAULT))]
@@ -162,18 +158,7 @@ def _arrange_slices(
     return keyed_cines
 
 
-def _find_majority_length(cines_by_slice: list[list[Cine]]) -> int:
-    """Return the number of frames that more than half of the slices have; 0 if there is no such number."""
-    length, num_slices = Counter(len(cines[0].frames) for cines in cines_by_slice).most_common(1)[0]
-    return length if 2 * num_slices > len(cines_by_slice) else 0
-
-
-def _note_missing_frames(cine: Cine, majority_length: int) -> Cine:
-    """Add a note if a cine is shorter than its header says or, failing that, than most of the slices."""
-    expected_length = cine.frames[0].phases or majority_length
-    is_already_noted = has_code(cine.notes, _GAP_NOTE.code)
-    is_too_short = len(cine.frames) < expected_length
-    return _add_note(cine, _TOO_FEW_FRAMES_NOTE) if is_too_short and not is_already_noted else cine
+# -- Step 1: series ----------------------------------------------------------------------------------------------------
 
 
 def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
@@ -189,20 +174,12 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
     scan_by_series = _join_phases(single_phase_series, key=lambda frame: (frame.scan, frame.series_number))
     remaining_series = [series for series in single_phase_series if series[0].series not in scan_by_series]
     scan_by_series |= _join_phases(remaining_series, key=lambda frame: frame.scan)
-    # All series of a joined scan now refer to the same list of frames; the dict keeps that list once.
-    joined_series = (scan_by_series.get(series[0].series, series) for series in all_series)
-    return list({series[0].series: series for series in joined_series}.values())
 
-
-def _join_phases(all_series: list[list[Frame]], key: Callable[[Frame], Hashable]) -> dict[str, list[Frame]]:
-    """Join frames of equal ``key`` into a scan if each slice is then a heart beat. Return the scans by series UID."""
-    scan_by_series: dict[str, list[Frame]] = {}
-    for scan in group_by(itertools.chain.from_iterable(all_series), key):
-        slices = (plane for same_type in _group_by_image_type(scan) for plane in _group_by_slice(same_type))
-        if all(map(is_cardiac_cycle, slices)):
-            scan.sort(key=lambda frame: frame.series_number or 0)
-            scan_by_series.update({frame.series: scan for frame in scan})
-    return scan_by_series
+    groups_by_first_uid = {}  # keyed, so that a scan is listed once and not for each of its series
+    for series in all_series:
+        group = scan_by_series.get(series[0].series, series)
+        groups_by_first_uid[group[0].series] = group
+    return list(groups_by_first_uid.values())
 
 
 def _is_one_phase(series: list[Frame]) -> bool:
@@ -212,6 +189,49 @@ def _is_one_phase(series: list[Frame]) -> bool:
     return has_position_and_time and len(distinct_planes) == len(series)
 
 
+def _join_phases(all_series: list[list[Frame]], key: Callable[[Frame], Hashable]) -> dict[str, list[Frame]]:
+    """Join frames of equal ``key`` into a scan if each slice is then a heart beat. Return the scans by series UID."""
+    scan_by_series: dict[str, list[Frame]] = {}
+    for scan in group_by(itertools.chain.from_iterable(all_series), key):
+        slices = (frames for same_type in _group_by_image_type(scan) for frames in _group_by_slice(same_type))
+        if all(map(is_cardiac_cycle, slices)):
+            scan.sort(key=lambda frame: frame.series_number or 0)
+            scan_by_series.update({frame.series: scan for frame in scan})
+    return scan_by_series
+
+
+def _number_series(all_series: list[list[Frame]]) -> list[tuple[int, list[Frame]]]:
+    """Return the series in order, each with its SeriesNumber; or with 1, 2, … if those numbers are not distinct."""
+    ordered = sorted(all_series, key=lambda series: series[0].series_number or 0)
+    numbers = [int(series[0].series_number or 0) for series in ordered]
+    if not are_distinct(numbers):
+        return list(enumerate(ordered, 1))
+    return list(zip(numbers, ordered, strict=True))
+
+
+# -- Step 2: image types -----------------------------------------------------------------------------------------------
+
+
+def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
+    """Group the frames of a series by image type (`Frame.kind`), size and echo."""
+    echo_by_time = _number_echoes(frame.echo_ms or 0 for frame in frames)
+    groups = group_by(frames, lambda frame: (frame.kind, frame.size, echo_by_time[frame.echo_ms or 0]))
+    return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
+
+
+def _number_echoes(echo_times_ms: Iterable[float]) -> dict[float, int]:
+    """Return the echo to which each echo time belongs: 1.5, 1.52, 3.0 → ``{1.5: 0, 1.52: 0, 3.0: 1}``."""
+    distinct_times = sorted(set(echo_times_ms))
+    echo_by_time = {distinct_times[0]: 0}
+    for earlier, later in itertools.pairwise(distinct_times):
+        is_new_echo = later - earlier > _JITTER_MS
+        echo_by_time[later] = echo_by_time[earlier] + int(is_new_echo)
+    return echo_by_time
+
+
+# -- Step 3: slices ----------------------------------------------------------------------------------------------------
+
+
 def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
     """Group frames by plane, and merge planes that lie within one slice thickness and together form a heart beat."""
     frame_planes = group_by_plane(frames)
@@ -219,24 +239,160 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
         return frame_planes
     thickness_mm = frames[0].thickness or _DRIFT_MM
     slices = []
-    for run in group_adjacent_planes(frame_planes, max_distance_mm=thickness_mm / 2):
-        run_frames = [frame for plane in run for frame in plane]
-        is_close = all(math.dist(plane[0].position, run_frames[0].position) < thickness_mm for plane in run)
-        if is_close and is_cardiac_cycle(run_frames):
-            slices.append(run_frames)
+    for neighbours in group_adjacent_planes(frame_planes, max_distance_mm=thickness_mm / 2):
+        merged = [frame for plane in neighbours for frame in plane]
+        is_close = all(math.dist(plane[0].position, merged[0].position) < thickness_mm for plane in neighbours)
+        if is_close and is_cardiac_cycle(merged):
+            slices.append(merged)
         else:
-            slices.extend(run)
+            slices.extend(neighbours)  # each plane is a slice of its own
     return slices
 
 
-def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
-    """Group the frames of a series by kind of image, size and echo; echo times may jitter."""
-    echo_times = sorted({frame.echo_ms or 0 for frame in frames})
-    is_new_echo = (step > _JITTER_MS for step in list_steps(echo_times))
-    # Each echo time gets the index of its echo: a running count of the steps that are larger than the jitter.
-    echoes = dict(zip(echo_times, itertools.accumulate(is_new_echo, initial=0), strict=True))
-    groups = group_by(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
-    return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
+def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
+    """Group frames by the plane they show, allowing for rounding; parallel planes come in their order in space."""
+    if not all(frame.position for frame in frames):  # without positions, only `Frame.level` identifies a plane
+        levels = group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
+        return sorted(levels, key=lambda plane: plane[0].level or 0)
+    planes = []
+    for stack in group_parallel_planes(group_by_position(frames)):
+        planes += sorted(stack, key=lambda plane: position_along_normal(plane[0]))
+    return planes
+
+
+def in_one_plane(frames: Sequence[Frame]) -> bool:
+    """Whether all frames show the same plane, allowing for rounding."""
+    return len(group_by_plane(frames)) <= 1
+
+
+# -- Step 4: order in time ---------------------------------------------------------------------------------------------
+
+
+def _make_slice_cines(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
+    """Return the cine of a slice; several if it was acquired more than once."""
+    if is_t1_mapping(slice_frames):
+        return [Cine(tuple(slice_frames), fault=_T1_MAPPING_FAULT)]
+    unique_frames = remove_duplicates(slice_frames, hash_pixels)
+    if len(unique_frames) > 1:
+        cines = _order_by_time(unique_frames)
+    else:
+        cines = [Cine(tuple(unique_frames), fault=SINGLE_FRAME_FAULT)]
+    notes = []
+    if len(unique_frames) < len(slice_frames):
+        notes.append(_DUPLICATES_NOTE)
+    if len({frame.series for frame in slice_frames}) > 1:
+        notes.append(_JOINED_SERIES_NOTE)
+    if len(group_by_plane(slice_frames)) > 1:
+        notes.append(_DRIFT_NOTE)
+    return [replace(cine, notes=(*cine.notes, *notes)) for cine in cines]
+
+
+def _order_by_time(frames: list[Frame]) -> list[Cine]:
+    """Sort the frames of one slice by the first of six rules that applies. Each acquisition gives a cine."""
+    # Each of these lists is empty unless every frame has a value and the values differ.
+    trigger_times = make_time_axis([frame.trigger_ms for frame in frames])
+    phases = make_time_axis([frame.phase for frame in frames])
+    clock_times = make_time_axis(acquisition_times(frames))
+    instance_numbers = make_time_axis([frame.number for frame in frames])
+
+    # 1. Evenly spaced trigger times: the usual cine.
+    if are_evenly_spaced(trigger_times):
+        return [_build_cine(frames, trigger_times)]
+    # 2. A phase for each frame. Trigger times that rise with the phases give the same order, and show gaps too.
+    if are_distinct(phases):
+        triggers_by_phase = [frame.trigger_ms or 0 for frame in sort_frames(frames, phases)]
+        is_one_beat = bool(trigger_times) and min(list_steps(triggers_by_phase)) > 0
+        return [_build_cine(frames, trigger_times if is_one_beat else phases)]
+    # 3. Clock times without a pause: real-time imaging or perfusion, where trigger times restart with each beat.
+    if is_continuous(clock_times, frames):
+        return [Cine(sort_frames(frames, clock_times))]
+    # 4. No cardiac times: InstanceNumber, which has no defined meaning, is the last resort.
+    cardiac_times = trigger_times or phases
+    if not cardiac_times:
+        return [_order_by_instance_number(frames, instance_numbers)]
+    # 5. Cardiac times that repeat or are uneven because the slice was acquired several times.
+    acquisitions = split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers)
+    if acquisitions:
+        return [_add_note(_build_cine(members, times), _REPEATED_SLICE_NOTE) for members, times in acquisitions]
+    # 6. Cardiac times that repeat or are uneven for an unknown reason.
+    return [_order_by_irregular_times(frames, cardiac_times, instance_numbers)]
+
+
+def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]) -> Cine:
+    """Return the cine of frames that have no usable time."""
+    if not are_distinct(instance_numbers):
+        return Cine(tuple(frames), is_timed=False, fault=_UNORDERED_FAULT)
+    sorted_frames = sort_frames(frames, instance_numbers)
+    is_one_file = len({frame.path for frame in frames}) == 1
+    if is_one_file:
+        return Cine(sorted_frames)
+    has_position = bool(frames[0].position)  # ultrasound stills have none
+    return Cine(sorted_frames, is_timed=len(frames) > 2 and has_position, notes=(_UNTIMED_NOTE,))
+
+
+def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], instance_numbers: list[float]) -> Cine:
+    """Return the cine of frames with uneven trigger times or phases. If some are equal, the cine has a fault."""
+    has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
+    if not are_distinct(cardiac_times):
+        do_most_times_repeat = len(set(cardiac_times)) <= len(cardiac_times) / 2
+        return Cine(tuple(frames), is_timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
+    cine = _build_cine(frames, cardiac_times)
+    contradicts_numbers = are_distinct(instance_numbers) and cine.frames != sort_frames(frames, instance_numbers)
+    return replace(cine, is_timed=has_position or not contradicts_numbers)
+
+
+def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
+    """Return the cine in order of its trigger times or phases, with a note on gaps and contradictions."""
+    cine = Cine(sort_frames(frames, times))
+    if _has_gap(times):
+        cine = _add_note(cine, _GAP_NOTE)
+    phases = make_time_axis([frame.phase for frame in cine.frames])
+    if are_distinct(phases) and phases != sorted(phases):
+        cine = _add_note(cine, _CONTRADICTION_NOTE)
+    return cine
+
+
+def _has_gap(times: list[float]) -> bool:
+    """Whether most steps between the times are regular, but one is much longer, as in 0, 40, 80, 160, 200."""
+    steps = list_steps(sorted(times))
+    median_step = statistics.median_low(steps)
+    num_regular_steps = sum(abs(step - median_step) <= _REGULAR_STEP_TOLERANCE * median_step for step in steps)
+    are_most_steps_regular = 2 * num_regular_steps > len(steps)
+    return are_most_steps_regular and max(steps) > _MIN_GAP_STEP * median_step
+
+
+def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
+    """Return the time of day of each frame in seconds; times after midnight continue beyond 24 hours."""
+    latest = max(frame.clock_s or 0 for frame in frames)
+    times_s: list[float | None] = []
+    for frame in frames:
+        time_s = frame.clock_s
+        if time_s is not None and latest - time_s > _DAY_S / 2:
+            time_s += _DAY_S
+        times_s.append(time_s)
+    return times_s
+
+
+def _find_majority_length(cines_by_slice: list[list[Cine]]) -> int:
+    """Return the number of frames that more than half of the slices have; 0 if there is no such number."""
+    length, num_slices = Counter(len(cines[0].frames) for cines in cines_by_slice).most_common(1)[0]
+    return length if 2 * num_slices > len(cines_by_slice) else 0
+
+
+def _note_missing_frames(cine: Cine, majority_length: int) -> Cine:
+    """Add a note if a cine is shorter than its header says or, failing that, than most of the slices."""
+    stated_length = cine.frames[0].phases  # CardiacNumberOfImages
+    expected_length = stated_length or majority_length
+    is_already_noted = has_code(cine.notes, _GAP_NOTE.code)
+    is_too_short = len(cine.frames) < expected_length
+    return _add_note(cine, _TOO_FEW_FRAMES_NOTE) if is_too_short and not is_already_noted else cine
+
+
+def _add_note(cine: Cine, note: Note) -> Cine:
+    return replace(cine, notes=(*cine.notes, note))
+
+
+# -- Step 5: labels ----------------------------------------------------------------------------------------------------
 
 
 def _label_cines(keyed_cines: Sequence[_KeyedCine]) -> list[Cine]:
@@ -268,121 +424,3 @@ def _format_label(key: _CineKey, varying_fields: set[str]) -> str:
     if varying_fields and not tokens:  # only the repeat varies, and this is the first acquisition
         return f"slice-{key.slice:02}"
     return "-".join(tokens)
-
-
-def _add_note(cine: Cine, note: Note) -> Cine:
-    return replace(cine, notes=(*cine.notes, note))
-
-
-def in_one_plane(frames: Sequence[Frame]) -> bool:
-    """Whether all frames show the same plane, allowing for rounding."""
-    return len(group_by_plane(frames)) <= 1
-
-
-def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
-    """Group frames by the plane they show, allowing for rounding; parallel planes come in their order in space."""
-    if not all(frame.position for frame in frames):  # without positions, only `Frame.level` identifies a plane
-        levels = group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
-        return sorted(levels, key=lambda plane: plane[0].level or 0)
-    planes = []
-    for stack in group_parallel_planes(group_by_position(frames)):
-        planes += sorted(stack, key=lambda plane: position_along_normal(plane[0]))
-    return planes
-
-
-def _cines_of_slice(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
-    """Return the cine of a plane; several if it was acquired more than once."""
-    if is_t1_mapping(slice_frames):
-        return [Cine(tuple(slice_frames), fault=_T1_MAPPING_FAULT)]
-    unique_frames = remove_duplicates(slice_frames, hash_pixels)
-    cines = (
-        _order_by_time(unique_frames)
-        if len(unique_frames) > 1
-        else [Cine(tuple(unique_frames), fault=SINGLE_FRAME_FAULT)]
-    )
-    notes = []
-    if len(unique_frames) < len(slice_frames):
-        notes.append(_DUPLICATES_NOTE)
-    if len({frame.series for frame in slice_frames}) > 1:
-        notes.append(_JOINED_SERIES_NOTE)
-    if len(group_by_plane(slice_frames)) > 1:
-        notes.append(_DRIFT_NOTE)
-    return [replace(cine, notes=(*cine.notes, *notes)) for cine in cines]
-
-
-def _order_by_time(frames: list[Frame]) -> list[Cine]:
-    """Sort the frames of one slice by their most reliable time axis; repeated acquisitions give a cine each."""
-    # Each of these lists is empty unless every frame has a value and the values differ.
-    trigger_times = make_time_axis([frame.trigger_ms for frame in frames])
-    phases = make_time_axis([frame.phase for frame in frames])
-    clock_times = make_time_axis(acquisition_times(frames))
-    instance_numbers = make_time_axis([frame.number for frame in frames])
-
-    # The usual cases: a single acquisition, with one time axis that orders all of its frames.
-    if are_evenly_spaced(trigger_times):
-        return [_build_cine(frames, trigger_times)]
-    if are_distinct(phases):
-        triggers_by_phase = [frame.trigger_ms or 0 for frame in sort_frames(frames, phases)]
-        is_one_beat = bool(trigger_times) and min(list_steps(triggers_by_phase)) > 0
-        return [_build_cine(frames, trigger_times if is_one_beat else phases)]
-    if is_continuous(clock_times, frames):  # real-time imaging or perfusion: trigger times restart with each beat
-        return [Cine(sort_frames(frames, clock_times))]
-
-    cardiac_times = trigger_times or phases
-    if not cardiac_times:
-        return [_order_by_instance_number(frames, instance_numbers)]
-
-    # The trigger times or phases repeat or are uneven, so the slice may have been acquired several times.
-    if acquisitions := split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
-        return [_add_note(_build_cine(members, times), _REPEATED_SLICE_NOTE) for members, times in acquisitions]
-    return [_order_by_irregular_times(frames, cardiac_times, instance_numbers)]
-
-
-def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]) -> Cine:
-    """Return the cine of frames that have no usable time."""
-    if not are_distinct(instance_numbers):
-        return Cine(tuple(frames), is_timed=False, fault=_UNORDERED_FAULT)
-    sorted_frames = sort_frames(frames, instance_numbers)
-    is_one_file = len({frame.path for frame in frames}) == 1
-    if is_one_file:
-        return Cine(sorted_frames)
-    has_position = bool(frames[0].position)  # ultrasound stills have none
-    return Cine(sorted_frames, is_timed=len(frames) > 2 and has_position, notes=(_UNTIMED_NOTE,))
-
-
-def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], instance_numbers: list[float]) -> Cine:
-    """Return the cine of frames with uneven trigger times or phases. If some are equal, the cine has a fault."""
-    has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
-    if not are_distinct(cardiac_times):
-        do_most_times_repeat = len(set(cardiac_times)) <= len(cardiac_times) / 2
-        return Cine(tuple(frames), is_timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
-    cine = _build_cine(frames, cardiac_times)
-    contradicts_numbers = are_distinct(instance_numbers) and cine.frames != sort_frames(frames, instance_numbers)
-    return replace(cine, is_timed=has_position or not contradicts_numbers)
-
-
-def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
-    """Return the cine in order of its trigger times or phases, with a note on gaps and contradictions."""
-    cine = Cine(sort_frames(frames, times))
-    steps = list_steps(sorted(times))
-    median_step = statistics.median_low(steps)
-    num_regular_steps = sum(abs(step - median_step) <= _REGULAR_STEP_TOLERANCE * median_step for step in steps)
-    are_most_steps_regular = 2 * num_regular_steps > len(steps)
-    if are_most_steps_regular and max(steps) > _MIN_GAP_STEP * median_step:
-        cine = _add_note(cine, _GAP_NOTE)
-    phases = make_time_axis([frame.phase for frame in cine.frames])
-    if are_distinct(phases) and phases != sorted(phases):
-        cine = _add_note(cine, _CONTRADICTION_NOTE)
-    return cine
-
-
-def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
-    """Return the time of day of each frame in seconds; times after midnight continue beyond 24 hours."""
-    latest = max(frame.clock_s or 0 for frame in frames)
-    times_s: list[float | None] = []
-    for frame in frames:
-        time_s = frame.clock_s
-        if time_s is not None and latest - time_s > _DAY_S / 2:
-            time_s += _DAY_S
-        times_s.append(time_s)
-    return times_s

@@ -7,6 +7,14 @@ A manifest is a table with a row for each clip. Its column ``points`` names a ta
     a.mp4,landmarks.csv
     b.mp4,landmarks.csv
 
+where landmarks.csv is::
+
+    video,frame,point,x,y
+    a.mp4,7,apex,120,44
+
+A `PointFile` holds the part of such a table that belongs to one clip. Its ``coordinates`` map (frame, point name) to
+(x, y), in pixels. Image sizes are (height, width). A *row* is a row of the manifest, unless it is called a table row.
+
 The labels are attached in two steps:
 
 1. `find_points` reads all keypoint tables and fixes one order of the point names for the data set. If that is (apex,
@@ -43,9 +51,9 @@ PointsByFrame = dict[int, tuple[Point, ...]]
 
 _MISSING_POINT = (math.nan, math.nan)
 _MARGIN = 0.1  # a point further outside the image than this fraction of its side is an outlier
-_MAX_OUTLIER_FRACTION = 0.2
-_MAX_OUTLIER_FRACTION_IF_SWAPPED = 0.02  # applies if all points would fit with x and y swapped
-_ASPECT_RATIO_TOLERANCE = 0.02
+_MAX_OUTLIER_FRACTION = 0.2  # more outliers than this fraction of a clip's points are an error
+_MAX_OUTLIER_FRACTION_IF_SWAPPED = 0.02  # the stricter limit if all points would fit with x and y swapped
+_ASPECT_RATIO_TOLERANCE = 0.02  # how much the scales of height and width may differ in a resized copy
 
 
 @dataclass(frozen=True)
@@ -64,13 +72,13 @@ class PointColumn:
     file_by_row: Mapping[int, PointFile]
     largest_coordinate: float
 
-    def add_to(self, case: Case, row: int, clip: object, manifest_path: Path) -> Case:
+    def add_to(self, case: Case, row: int, clip_name: object, manifest_path: Path) -> Case:
         """Return a case with its points, in pixels of its frames.
 
         Args:
             case: the clip without points.
             row: the number of its row in the manifest.
-            clip: what error messages call the clip.
+            clip_name: what error messages call the clip.
             manifest_path: the manifest, for error messages.
 
         Raises:
@@ -83,11 +91,9 @@ class PointColumn:
         manifest_cell = f"{manifest_path}, row {row}, column points"
         location = f"{manifest_cell} ({point_file.path.name})"
         by_frame = self.points_by_row[row]
-        if point_file.image_by_row:  # the keys are still rows of a table that lists image files, not frames
-            images = {table_row: point_file.image_by_row[table_row] for table_row in by_frame}
-            frames = find_frames(images, case.streams["video"], location)
-            by_frame = {frames[table_row]: points for table_row, points in by_frame.items()}
-        _check_frame_range(by_frame, case.frames, clip, manifest_cell)
+        if point_file.image_by_row:
+            by_frame = _map_table_rows_to_frames(by_frame, point_file, case, location)
+        _check_frame_range(by_frame, case.frames, clip_name, manifest_cell)
         if by_frame:
             clip_size = image_size(case.streams["video"])
             annotated_size = point_file.size or clip_size
@@ -103,10 +109,21 @@ class PointColumn:
         if not may_be_percent(point_file.coordinates.values(), annotated_size, is_only_video=others_use_pixels):
             return []
         text = "No point has an x or y above 100: they must be pixels, not percent of the image."
-        return [text if others_use_pixels else Remark("guess", text)]
+        if others_use_pixels:
+            return [text]
+        return [Remark("guess", text)]  # all clips look like percentages, so reading them as pixels is a guess
 
 
-def _check_frame_range(by_frame: PointsByFrame, num_frames: int, clip: object, location: str) -> None:
+def _map_table_rows_to_frames(
+    points_by_table_row: PointsByFrame, point_file: PointFile, case: Case, location: str
+) -> PointsByFrame:
+    """Find the frames for a DeepLabCut table, whose rows name image files instead of frame numbers."""
+    image_by_table_row = {table_row: point_file.image_by_row[table_row] for table_row in points_by_table_row}
+    frame_by_table_row = find_frames(image_by_table_row, case.streams["video"], location)
+    return {frame_by_table_row[table_row]: points for table_row, points in points_by_table_row.items()}
+
+
+def _check_frame_range(by_frame: PointsByFrame, num_frames: int, clip_name: object, location: str) -> None:
     """Raise `DataError` if a frame after the end of the clip has points."""
     out_of_range = [frame for frame in by_frame if frame >= num_frames]
     if not out_of_range:
@@ -114,7 +131,7 @@ def _check_frame_range(by_frame: PointsByFrame, num_frames: int, clip: object, l
     is_off_by_one = max(out_of_range) == num_frames
     advice = " Frames count from 0: if yours count from 1, subtract 1." if is_off_by_one else ""
     raise DataError(
-        f"{location}: frame {out_of_range[0]} has points, but {clip} has "
+        f"{location}: frame {out_of_range[0]} has points, but {clip_name} has "
         f"{num_frames} frames (0 to {num_frames - 1}).{advice}"
     )
 
@@ -176,6 +193,11 @@ def drop_points_outside(
         "Some points lie outside the image, and those far outside are excluded: were they placed on a video that was "
         "resized, cropped or rotated since, or are x and y swapped?"
     )
+    return _remove_outliers(by_frame, size)
+
+
+def _remove_outliers(by_frame: PointsByFrame, size: tuple[int, int]) -> PointsByFrame:
+    """Mark the points far outside the image as missing, and drop the frames in which no point is left."""
     inliers_by_frame = {}
     for frame, points in by_frame.items():
         inliers = tuple(point if is_inside(point, size, _MARGIN) else _MISSING_POINT for point in points)
@@ -205,13 +227,19 @@ def find_points(
 
     canonical_names = _unify_point_names(point_files, names)
     if not canonical_names:
-        if causes := [note for file in point_files for note in file.notes]:
+        causes = [note for file in point_files for note in file.notes]  # the warnings say why points were excluded
+        if causes:
             raise DataError(f"{manifest_path}, column points: no point is left in any table. {causes[0]}")
         return None
     names = names or _order_point_names(point_files, canonical_names)
+    points_by_row = {}
+    for row, file in file_by_row.items():
+        _require_listed_names(file, canonical_names, names)
+        file.notes.extend(_list_spelling_warnings(file, canonical_names))
+        points_by_row[row] = _group_by_frame(file, canonical_names, names)
     return PointColumn(
         output=OutputSpec(name="points", task="points", classes=names),
-        points_by_row={row: _group_by_frame(file, canonical_names, names) for row, file in file_by_row.items()},
+        points_by_row=points_by_row,
         file_by_row=file_by_row,
         largest_coordinate=max(max(point) for file in point_files for point in file.coordinates.values()),
     )
@@ -236,26 +264,37 @@ def _group_videos_by_table(rows: NumberedRows, manifest_path: Path) -> dict[Path
 
 
 def _unify_point_names(files: Collection[PointFile], configured_names: Sequence[str]) -> dict[str, str]:
-    """Map each spelling of a point name, such as Apex and apex, to the configured or else the most common one.
+    """Map each spelling of a point name, such as Apex and apex, to its *canonical* name.
 
-    Spellings remain different points if several are configured, or if none is and they occur together in one frame.
+    For each group of similar spellings:
+
+    1. If exactly one is in ``configured_names`` (``dataset.points``), that one is canonical.
+    2. If none is, the most common one is canonical, unless some frame has two of the spellings.
+    3. Otherwise the spellings are different points, and each is its own canonical name.
     """
     used_names = [name for file in files for _, name in file.coordinates]
     key_by_name = {name: name_key(name) for name in {*used_names, *configured_names}}  # equal for similar spellings
-    keys_repeated_in_a_frame = set[str]()
-    for file in files:
-        counts = Counter((frame, key_by_name[name]) for frame, name in file.coordinates)
-        keys_repeated_in_a_frame |= {key for (_, key), count in counts.items() if count > 1}
+    keys_repeated_in_a_frame = _find_repeated_keys(files, key_by_name)
 
-    canonical_names = {name: name for name in used_names}
+    canonical_names = {name: name for name in used_names}  # rule 3
     for spellings in group_spellings([*used_names, *configured_names], key_by_name.__getitem__):
         most_common = spellings[0]
         configured_spellings = [name for name in spellings if name in configured_names]
-        if len(configured_spellings) == 1:
+        share_a_frame = key_by_name[most_common] in keys_repeated_in_a_frame
+        if len(configured_spellings) == 1:  # rule 1
             canonical_names |= dict.fromkeys(spellings, configured_spellings[0])
-        elif not configured_spellings and key_by_name[most_common] not in keys_repeated_in_a_frame:
+        elif not configured_spellings and not share_a_frame:  # rule 2
             canonical_names |= dict.fromkeys(spellings, most_common)
     return canonical_names
+
+
+def _find_repeated_keys(files: Collection[PointFile], key_by_name: Mapping[str, str]) -> set[str]:
+    """Return the keys of the names that some frame has in several spellings."""
+    repeated_keys: set[str] = set()
+    for file in files:
+        counts = Counter((frame, key_by_name[name]) for frame, name in file.coordinates)
+        repeated_keys |= {key for (_, key), count in counts.items() if count > 1}
+    return repeated_keys
 
 
 def _order_point_names(files: Collection[PointFile], canonical_names: Mapping[str, str]) -> tuple[str, ...]:
@@ -265,19 +304,33 @@ def _order_point_names(files: Collection[PointFile], canonical_names: Mapping[st
     return tuple(dict.fromkeys([*column_order, *natural_order]))
 
 
-def _group_by_frame(file: PointFile, canonical_names: Mapping[str, str], names: Sequence[str]) -> PointsByFrame:
-    """Return each frame's points in the order of ``names``. Adds a warning to ``file.notes`` for respelled names."""
-    for name in dict.fromkeys(name for _, name in file.coordinates):
+def _list_used_names(file: PointFile) -> list[str]:
+    """Return the point names of a clip as they are spelled in its table, each once."""
+    return list(dict.fromkeys(name for _, name in file.coordinates))
+
+
+def _require_listed_names(file: PointFile, canonical_names: Mapping[str, str], names: Sequence[str]) -> None:
+    """Raise an error if a clip has a point that is not among ``names``."""
+    for name in _list_used_names(file):
         if canonical_names[name] not in names:
             raise SettingNeededError(
                 f"{file.path}: the point {name!r} is not in dataset.points={list(names)}.{did_you_mean(name, names)}",
                 "dataset.points",
             )
-        if canonical_names[name] != name:
-            file.notes.append(
-                f"The spellings {quote_spellings([canonical_names[name], name])} are treated as one point; if they are "
-                "two, list both in dataset.points."
-            )
+
+
+def _list_spelling_warnings(file: PointFile, canonical_names: Mapping[str, str]) -> list[str]:
+    """Return a warning for each point name of a clip that is replaced by another spelling."""
+    return [
+        f"The spellings {quote_spellings([canonical_names[name], name])} are treated as one point; if they are "
+        "two, list both in dataset.points."
+        for name in _list_used_names(file)
+        if canonical_names[name] != name
+    ]
+
+
+def _group_by_frame(file: PointFile, canonical_names: Mapping[str, str], names: Sequence[str]) -> PointsByFrame:
+    """Return each frame's points in the order of ``names``."""
     coordinates = {(frame, canonical_names[name]): point for (frame, name), point in file.coordinates.items()}
     if len(coordinates) < len(file.coordinates):
         raise DataError(

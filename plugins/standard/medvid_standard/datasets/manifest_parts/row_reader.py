@@ -1,4 +1,4 @@
-"""Turn the rows of a manifest into cases.
+"""Turn the rows of a manifest, the table that lists a data set, into cases: clips with their annotations.
 
 ```text
 file,mask,label
@@ -9,6 +9,10 @@ stack.dcm,,malignant        → one case for each slice, if the file holds sever
 
 A *clip* (`Media`) is one sequence of frames, also called a *cine*. A row may name several, such as the slices of a
 cardiac MRI stack; its optional column ``cine`` chooses one. A *covariate* is a number that the model gets as input.
+
+A `ManifestRow` has the standard columns in ``cells``, and the user's own columns (metadata, covariates) in ``extra``.
+The *name* of a row is its ``case_id``, or else its file without the suffix; the ids of its cases are made from that. A
+*pseudonym* is a case id that hides the patient: errors about such a case show no paths.
 
 For each row, `RowReader` locates the files, reads the header of each clip, and attaches the annotations. A wrong path
 or cell is an error. A file that exists but cannot be read is only skipped.
@@ -32,13 +36,8 @@ from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts import class_lists
-from medvid_standard.datasets.manifest_parts.labels import (
-    TargetColumn,
-    make_column_error,
-)
-from medvid_standard.datasets.manifest_parts.manifest_rows import (
-    ManifestRow,
-)
+from medvid_standard.datasets.manifest_parts.labels import TargetColumn, make_column_error
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
 from medvid_standard.datasets.manifest_parts.points import PointColumn
 from medvid_standard.datasets.mask_paths import has_slice_positions, locate_masks
 from medvid_standard.datasets.masks.joined_masks import join_masks
@@ -60,13 +59,13 @@ class _RowMasks(NamedTuple):
 
     Attributes:
         files: the mask files; None if there are none.
-        are_empty: whether the cell is the word "none", which declares that there is nothing to segment.
-        are_of_one_slice: whether the files record no slice positions, so that they cannot serve a stack.
+        are_all_background: whether the cell is the word "none", which declares that there is nothing to segment.
+        lack_slice_positions: whether the files do not say to which slice of a stack their masks belong.
     """
 
     files: Media | None
-    are_empty: bool
-    are_of_one_slice: bool
+    are_all_background: bool
+    lack_slice_positions: bool
 
 
 @dataclass(frozen=True)
@@ -111,29 +110,28 @@ class RowReader:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")
             return []
         masks = self._locate_masks(row, mask_cell)
-        has_points = self.point_column and row.cells.get("points")
-        is_row_of_one_slice = _get_metadata_cell(row, "slice") or has_points or masks.are_of_one_slice
-        if len(clips) > 1 and is_row_of_one_slice:
-            raise self._make_several_cines_error(row, clips, masks.files)
+        self._require_unambiguous_slice(row, clips, masks)
 
         cases: list[Case] = []
         for clip in clips:
             case = self._read_clip(row, name, clip, masks, is_only_clip=len(clips) == 1)
             if case is None:
                 continue
-            # At least one slice must have masks, so they are required of the last one if no earlier one has any.
-            is_last_chance = clip is clips[-1] and not any("mask" in earlier.streams for earlier in cases)
-            cases.append(self._add_masks(case, row, name, clip, masks, optional=not is_last_chance))
+            # Some slices of a stack may lack masks, but not all: the last must have them if no earlier one does.
+            must_have_masks = clip is clips[-1] and not any("mask" in earlier.streams for earlier in cases)
+            cases.append(self._add_masks(case, row, name, clip, masks, optional=not must_have_masks))
         return cases
 
     def _add_masks(
         self, case: Case, row: ManifestRow, name: str, clip: Media, masks: _RowMasks, *, optional: bool
     ) -> Case:
         """Return a case with its masks. If they are ``optional``, the files need not have any for this slice."""
-        if self.mask_plan and masks.files:
+        if not self.mask_plan:
+            return case
+        if masks.files:
             with self._name_row_in_errors(row, clip, name):
                 return attach_masks(case, masks.files, self.mask_plan, clip, optional=optional)
-        if self.mask_plan and masks.are_empty:
+        if masks.are_all_background:
             return join_masks(case, [], self.mask_plan)  # no mask files: every frame is background
         return case
 
@@ -143,29 +141,29 @@ class RowReader:
         case_id = name if keeps_given_id else clip.format_name(name)
         try:
             info = clip.read_header()
-            if masks.files is not None:
-                require_readable(masks.files)
-            elif masks.are_empty:
-                image_size(clip.source())  # empty masks need the size of a frame
+            _require_readable_masks(masks, clip)
         except DataError as error:
             self.listing.skipped[case_id] = str(error)
             return None
-        case = replace(_make_case(row, self._table_path, name, clip, info, self.target_columns), case_id=case_id)
+        case = _make_case(row, self._table_path, name, clip, info, self.target_columns)
+        case = replace(case, case_id=case_id)  # the id differs between the slices of a row, and the patient does not
         case = self._add_covariates_and_points(case, row, clip)
         is_reordered = list(clip.frame_indices) != sorted(clip.frame_indices)
-        is_annotated_by_frame = case.points or row.cells.get("frame_labels") or masks.are_of_one_slice
+        is_annotated_by_frame = case.points or row.cells.get("frame_labels") or masks.lack_slice_positions
         if is_reordered and is_annotated_by_frame:
             return replace(case, notes=(*case.notes, _REORDERED_NOTE))
         return case
 
     def _locate_masks(self, row: ManifestRow, mask_cell: str) -> _RowMasks:
-        are_empty = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
-        if not mask_cell or are_empty:
-            return _RowMasks(files=None, are_empty=are_empty, are_of_one_slice=False)
+        """Interpret a mask cell: empty, a path, or the word "none" (unless a file has that name)."""
+        are_all_background = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
+        if not mask_cell or are_all_background:
+            return _RowMasks(files=None, are_all_background=are_all_background, lack_slice_positions=False)
         files = _locate(self._table_path, row, "mask", locate_masks)
-        return _RowMasks(files, are_empty=False, are_of_one_slice=not has_slice_positions(files))
+        return _RowMasks(files, are_all_background=False, lack_slice_positions=not has_slice_positions(files))
 
     def _locate_clips(self, row: ManifestRow) -> list[Media]:
+        """Return the clips that a row's file cell names, each cut to the row's frame count if it gives one."""
         find_clips = functools.partial(
             locate_all, cine=_get_metadata_cell(row, "cine"), masks=row.cells.get("mask", "")
         )
@@ -179,12 +177,15 @@ class RowReader:
             return case
         return self.point_column.add_to(case, row.number, clip, self._table_path)
 
-    def _make_several_cines_error(
-        self, row: ManifestRow, clips: Sequence[Media], mask_files: Media | None
-    ) -> DataError:
+    def _require_unambiguous_slice(self, row: ManifestRow, clips: Sequence[Media], masks: _RowMasks) -> None:
+        """Raise a `DataError` if a row names several clips, but its annotations can belong to only one of them."""
+        has_points = self.point_column and row.cells.get("points")
+        describes_one_slice = _get_metadata_cell(row, "slice") or has_points or masks.lack_slice_positions
+        if len(clips) <= 1 or not describes_one_slice:
+            return
         labels = join_truncated([clip.label for clip in clips], 20)
-        nifti_advice = f" {SINGLE_PHASE_ADVICE}" if mask_files and mask_files.reader == "nifti" else ""
-        return DataError(
+        nifti_advice = f" {SINGLE_PHASE_ADVICE}" if masks.files and masks.files.reader == "nifti" else ""
+        raise DataError(
             f"{self._table_path}, row {row.number}: the file column names {len(clips)} cines, but the row describes "
             f"one slice. Say which in a column cine: {labels}.{nifti_advice}"
         )
@@ -197,6 +198,14 @@ class RowReader:
         except DataError as error:
             problem = str(error).replace(str(clip.origin), name) if is_pseudonym(name) else error
             raise DataError(f"{self._table_path}, row {row.number}: {problem}") from None
+
+
+def _require_readable_masks(masks: _RowMasks, clip: Media) -> None:
+    """Raise a `DataError` if the masks of a clip could not be loaded."""
+    if masks.files is not None:
+        require_readable(masks.files)
+    elif masks.are_all_background:
+        image_size(clip.source())  # such masks are made at the size of a frame; this raises if that is unreadable
 
 
 def _get_metadata_cell(row: ManifestRow, column: str) -> str:
@@ -228,15 +237,15 @@ def _make_case(
 ) -> Case:
     """Return the case of a row, without its masks. Values in the table take precedence over the file's header."""
     cells = row.cells
-    fps_values = [float(value) for value in cells.get("fps", "").split()]
+    fps_values = _parse_numbers(cells.get("fps", ""))
     fps = fps_values[0] if fps_values else None
-    spacing = [float(value) for value in cells.get("spacing_mm", "").split()]  # "0.3 0.4", or "0.3" for both axes
+    spacing = _parse_numbers(cells.get("spacing_mm", ""))  # "0.3 0.4", or "0.3" for both axes
     notes: list[Note] = []
     if fps is not None and info.fps and _is_frame_interval(fps, info.fps):
         notes.append(_FRAME_INTERVAL_WARNING)
     info_with_fps = info if fps is None else replace(info, fps=fps, times_s=())
     targets, frame_targets = _read_targets(row, table_path, info_with_fps, columns, notes)
-    return info.case(
+    return info.case(  # takes from the header whatever is not given here
         case_id=name,
         group_id=cells.get("group_id") or info.patient or cells.get("study_id") or name,
         streams={"video": clip.source()},
@@ -252,6 +261,10 @@ def _make_case(
         visit_time=cells.get("visit_time", ""),
         notes=notes,
     )
+
+
+def _parse_numbers(cell: str) -> list[float]:
+    return [float(value) for value in cell.split()]
 
 
 def _read_targets(
@@ -271,7 +284,7 @@ def _read_targets(
 
 
 def _is_frame_interval(table_fps: float, header_fps: float) -> bool:
-    """Return whether the table's frame rate is below 0.5, and within 2% of the reciprocal of the header's."""
+    """Return whether the table seems to hold seconds per frame, such as 0.04 where the header has 25 fps."""
     return table_fps < 0.5 and abs(table_fps * header_fps - 1) < 0.02
 
 

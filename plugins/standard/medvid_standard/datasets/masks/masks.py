@@ -4,6 +4,10 @@
 ``classes=("background", "cavity", "wall")`` gets the pixel values 0, 1 and 2, and a single class 0 and 255. The
 resulting `MaskPlan` makes the `Source` from which each case's masks are read. `check_masks` rejects inverted masks and
 inconsistent palettes.
+
+A *raw value* is a pixel value in a mask file, and a *class index* is what the model learns; 0 is the background. Raw
+values are either black and white, or *class numbers* such as 0, 1, 2, which lossy compression would corrupt. A frame or
+pixel is *unlabelled* if nobody annotated it: it is left out of losses and metrics, and is not taken for background.
 """
 
 import contextlib
@@ -26,7 +30,10 @@ from medvid_standard.datasets.mask_pairing import find_labelled_frames
 from medvid_standard.formats import class_masks
 
 ABSENT_IN_IMAGES = "absent_in_images"
+"""A value of ``mask_empty``; see `MaskConfig`."""
 
+_MAX_CLASSES = 255
+_MAX_RAW_VALUE = 65535
 _PIXELS_PER_CHUNK = 2**23
 _NUM_SAMPLED_MASKS = 8
 """Number of masks in a data set inspected to decide whether objects are white or black."""
@@ -64,7 +71,7 @@ class MaskConfig:
     mask_first_frame: int = -1
     accept_guesses: bool = False
 
-    # The settings that describe one particular folder, and which other data do not inherit from a training run.
+    # These settings describe the training folder. They are not copied when the trained model is applied to other data.
     OF_FOLDER = frozenset(
         ("classes", "mask_values", "mask_nonzero", "mask_ignore", "mask_sparse", "mask_empty", "mask_first_frame")
     )
@@ -77,12 +84,12 @@ class MaskPlan:
     Attributes:
         classes: the class names, with the default filled in.
         values: the raw pixel value of each class, background first; empty with ``nonzero``.
-        nonzero: see ``mask_nonzero`` in `MaskConfig`.
-        ignore: see ``mask_ignore``.
-        resize: see ``mask_resize``.
-        sparse: see ``mask_sparse``.
-        empty_meaning: see ``mask_empty``.
-        first_frame_number: see ``mask_first_frame``.
+        nonzero: whether every non-zero pixel is the one foreground class.
+        ignore: the raw value of unlabelled pixels; -1 for none.
+        resize: whether masks are resized to their frames.
+        sparse: whether only some frames are annotated.
+        empty_meaning: what an empty mask means (``mask_empty`` in `MaskConfig`); empty if it is not specified.
+        first_frame_number: the number of the first frame in the names of mask files; -1 to detect it.
     """
 
     classes: tuple[str, ...]
@@ -100,7 +107,7 @@ class MaskPlan:
         return OutputSpec(name="mask", task="segmentation", classes=self.classes)
 
     def make_case(self, name: str, frames: Sequence[Path], masks: tuple[str, ...], split: str | None) -> Case:
-        """Return a case stored frame by frame, with a mask path (or an empty one) for each. It is its own patient."""
+        """Return a case of image files, with a mask path (or ``""``) for each. ``name`` is also the patient id."""
         video = Source(reader="frames", paths=tuple(map(str, frames)))
         streams = {"video": video, "mask": self.source("frames", masks)}
         labelled = find_labelled_frames(masks)
@@ -112,7 +119,7 @@ class MaskPlan:
         Raises:
             DataError: the masks are stored in a way that changes class numbers.
         """
-        if _holds_class_indices(self):
+        if _holds_class_numbers(self):
             lossy_path = next((path for path in paths if _is_lossy(reader, path)), None)
             if lossy_path:
                 raise DataError(
@@ -130,9 +137,12 @@ class MaskPlan:
         )
 
 
-def _holds_class_indices(masks: MaskPlan | Source) -> bool:
+def _holds_class_numbers(masks: MaskPlan | Source) -> bool:
     """Return whether raw values are class numbers, not black and white."""
-    return not masks.nonzero and get_white_value(masks.values) < MIN_WHITE
+    if masks.nonzero:
+        return False
+    is_black_and_white = get_white_value(masks.values) >= MIN_WHITE  # true for (0, 255), not for (0, 1) or (0, 1, 2)
+    return not is_black_and_white
 
 
 def _is_lossy(reader: str, path: str) -> bool:
@@ -151,24 +161,36 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
     values = tuple(config.mask_values)
     classes = tuple(config.classes) or make_default_classes(len(values) - 1, "foreground")
     _validate_config(config, classes)
-    trained_model = NewData.get_current()  # None unless the data are read for a trained model
-    if trained_model and trained_model.outputs and not config.mask_sparse:
-        was_empty_absent = trained_model.run_settings.get("mask_empty") == "absent"
-        if was_empty_absent:
-            config = replace(config, **trained_model.inherit("mask_empty"))
+    new_data = NewData.get_current()  # None in training; else it describes the trained model that is applied
+    if new_data:
+        config = _inherit_empty_meaning(config, new_data)
     if not values and not config.mask_nonzero:
-        binary_values = (0, 1) if config.mask_ignore == 255 else (0, 255)
-        values = binary_values if len(classes) == 1 else tuple(range(len(classes)))
+        values = _make_default_values(len(classes), config.mask_ignore)
     return MaskPlan(
         classes=classes,
         values=values,
         nonzero=config.mask_nonzero,
         ignore=config.mask_ignore,
         resize=config.mask_resize,
-        sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
+        sparse=config.mask_sparse or new_data is not None,  # when a model is applied, any frame may lack a mask
         empty_meaning=config.mask_empty.replace("unlabeled", "unlabelled"),
         first_frame_number=config.mask_first_frame,
     )
+
+
+def _inherit_empty_meaning(config: MaskConfig, new_data: NewData) -> MaskConfig:
+    """Score a model that was trained with ``mask_empty=absent`` with that setting too, unless the masks are sparse."""
+    is_scoring = bool(new_data.outputs)  # prediction has no outputs to score
+    if is_scoring and not config.mask_sparse and new_data.run_settings.get("mask_empty") == "absent":
+        return replace(config, **new_data.inherit("mask_empty"))
+    return config
+
+
+def _make_default_values(num_class_names: int, ignore_value: int) -> tuple[int, ...]:
+    """Return 0, 1, 2, … for several class names. For one, return 0 and 255, or 0 and 1 if 255 means unlabelled."""
+    if num_class_names != 1:
+        return tuple(range(num_class_names))
+    return (0, 1) if ignore_value == 255 else (0, 255)
 
 
 def _validate_config(config: MaskConfig, classes: tuple[str, ...]) -> None:
@@ -186,12 +208,13 @@ def _validate_config(config: MaskConfig, classes: tuple[str, ...]) -> None:
             f"dataset.mask_values={list(values)} must hold {num_classes} values, one for each class in order, "
             f"background first, to fit dataset.classes={list(classes)}."
         )
-    if len(classes) > 255 or len(set(classes)) < len(classes) or len(set(values)) < len(values):
+    has_duplicates = len(set(classes)) < len(classes) or len(set(values)) < len(values)
+    if len(classes) > _MAX_CLASSES or has_duplicates:
         raise ConfigError(
             f"dataset.classes={list(classes)} and dataset.mask_values={list(values)} must not contain "
             "duplicates, and at most 255 are possible."
         )
-    if any(not 0 <= value <= 65535 for value in values) or not -1 <= config.mask_ignore <= 65535:
+    if any(not 0 <= value <= _MAX_RAW_VALUE for value in values) or not -1 <= config.mask_ignore <= _MAX_RAW_VALUE:
         raise ConfigError("dataset.mask_values and dataset.mask_ignore must lie in 0 to 65535 (mask_ignore=-1: none).")
     if config.mask_ignore in values:
         raise ConfigError(
@@ -234,7 +257,7 @@ def _require_one_palette(sources: Sequence[Source]) -> None:
 
     Pixels are read only if there are several palettes.
     """
-    numbered = [source for source in sources if source.reader == "frames" and _holds_class_indices(source)]
+    numbered = [source for source in sources if source.reader == "frames" and _holds_class_numbers(source)]
     paths = [path for source in numbered for path in source.paths if path]
     if len({read_palette(path) for path in paths} - {b""}) < 2:
         return
@@ -259,6 +282,14 @@ def _make_palette_error(first_path: str, path: str) -> DataError:
     )
 
 
+class _SampledMask(NamedTuple):
+    """One class on one frame: ``foreground`` is bool [H,W], and ``location`` names the case and frame for errors."""
+
+    class_index: int
+    location: str
+    foreground: Array
+
+
 class _InvertedMask(NamedTuple):
     """A mask that is white at all four corners; ``location`` names its case and frame."""
 
@@ -266,26 +297,32 @@ class _InvertedMask(NamedTuple):
     location: str
 
 
-def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> None:
-    """Reject inverted masks: black objects on white (as from ImageJ), detected by white corners, or no black at all.
-
-    A class counts as inverted only if all of its sampled masks are.
-    """
+def _find_inverted_mask(annotated: Sequence[Case]) -> _InvertedMask | None:
+    """Return an example from the first class whose sampled masks all have white corners; None without such a class."""
     valid_classes: set[int] = set()
     suspects_by_class: dict[int, list[_InvertedMask]] = {}
     for class_index, location, foreground in _sample_masks(annotated):
-        corners = foreground[[0, 0, -1, -1], [0, -1, 0, -1]]
-        if corners.all():
+        corners = (foreground[0, 0], foreground[0, -1], foreground[-1, 0], foreground[-1, -1])
+        if all(corners):
             suspects_by_class.setdefault(class_index, []).append(_InvertedMask(bool(foreground.all()), location))
         else:
             valid_classes.add(class_index)
-    # min prefers an example that is not all white, for which the advice below is more specific.
-    inverted = [min(masks) for class_index, masks in suspects_by_class.items() if class_index not in valid_classes]
-    if not inverted:
+    for class_index, suspects in suspects_by_class.items():
+        if class_index not in valid_classes:
+            # Prefer an example that is not all white, for which the error has more specific advice.
+            return min(suspects, key=lambda mask: (mask.is_all_white, mask.location))
+    return None
+
+
+def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> None:
+    """Reject inverted masks: black objects on white (as from ImageJ), or no black at all."""
+    inverted = _find_inverted_mask(annotated)
+    if inverted is None:
         return
-    is_all_white, location = inverted[0]
+    is_all_white, location = inverted
     stream = annotated[0].streams["mask"]
-    if is_all_white or stream.reader == class_masks.READER:
+    has_files_per_class = stream.reader == class_masks.READER
+    if is_all_white or has_files_per_class:
         raise DataError(
             f"The masks are {'nowhere black' if is_all_white else 'white at all corners'} ({location}), as if objects "
             "were black or in colour on white. Save the object white on black."
@@ -300,14 +337,16 @@ def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> 
     )
 
 
-def _sample_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]:
-    """Yield a few binary masks of each class, as (class index, case and frame, foreground bool [H,W]).
+def _sample_masks(annotated: Sequence[Case]) -> Iterator[_SampledMask]:
+    """Yield about `_NUM_SAMPLED_MASKS` binary masks of each class, spread evenly over the cases and their frames.
 
     Unreadable masks are skipped here, and reported when they are loaded.
     """
-    sampled_cases = annotated[:: 1 + len(annotated) // _NUM_SAMPLED_MASKS]
+    case_step = 1 + len(annotated) // _NUM_SAMPLED_MASKS
+    sampled_cases = annotated[::case_step]
     for case in sampled_cases:
         labelled = case.labelled or range(case.frames)
+        # The sampled cases share the samples: with 2 cases of 100 frames, each gives the frames 13, 39, 65 and 91.
         step = 1 + len(labelled) * len(sampled_cases) // _NUM_SAMPLED_MASKS
         middle_of_first_step = min(step, len(labelled)) // 2
         for frame in labelled[middle_of_first_step::step]:
@@ -315,7 +354,7 @@ def _sample_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]
                 with contextlib.suppress(DataError):
                     mask = read_masks(source, [frame])[0]
                     if (mask != UNLABELLED).any():
-                        yield class_index, f"case {case.case_id!r}, frame {frame}", mask == 1
+                        yield _SampledMask(class_index, f"case {case.case_id!r}, frame {frame}", foreground=mask == 1)
 
 
 def _list_binary_sources(source: Source) -> list[Source]:
