@@ -1,7 +1,13 @@
 """Read the metadata of a cine from a DICOM header: patient, pixel spacing and frame times.
 
-Only listed elements are ever read. Of those that identify a patient, a study or a series, only pseudonyms leave this
-module.
+An *element* is a DICOM attribute, named by its *keyword*, such as PixelSpacing. Enhanced multi-frame files nest many
+elements in a *functional group* (the parameter ``group``), which is either stored per frame or shared by all frames::
+
+    PerFrameFunctionalGroupsSequence[frame].PixelMeasuresSequence[0].PixelSpacing
+    SharedFunctionalGroupsSequence[0].PixelMeasuresSequence[0].PixelSpacing
+
+Only listed elements, such as `TAGS`, are read from a file. The ids of patients, studies and series leave this module
+only as *pseudonyms*, hashes that stand in for them. "PS3.3 C.7.6.5" and the like are sections of the DICOM standard.
 """
 
 import itertools
@@ -37,9 +43,10 @@ TAGS = (
 )
 """Keywords of the elements that are read."""
 
-_SECONDARY_CAPTURE = "7"
+_SECONDARY_CAPTURE = "7"  # as `storage_class` returns it
 _PLAYBACK_RATE = "RecommendedDisplayFrameRate"
 _FRAME_TIME_TAG = 0x00181063  # the tag of FrameTime
+# Matches e.g. "Anonymized", "UnknownPatient", "NoID" and "XXXX", once punctuation is removed.
 _PLACEHOLDER_ID = re.compile(
     r"(anon(ym(ous|i[sz]ed)?)?|deidentified|unknown|removed|redacted|none|null|na|no|dummy|x{3,})?(patient)?(id)?",
     re.IGNORECASE,
@@ -60,24 +67,55 @@ class _FrameTiming(NamedTuple):
     times_s: tuple[float, ...] = ()
 
 
+# -- Elements ----------------------------------------------------------------------------------------------------------
+
+
 def read_text(dataset: Dataset, keyword: str) -> str:
     """Return an element without outer spaces; empty if it is absent or damaged."""
     try:
         return str(dataset.get(keyword) or "").strip()
-    except ValueError, TypeError, AttributeError:  # the error would quote it
+    except ValueError, TypeError, AttributeError:  # not passed on, as its text may quote the patient's data
         return ""
 
 
 def find_element(dataset: Dataset, keyword: str, group: str) -> Any:
-    """Return an element of the image, the shared functional groups, or those of the first frame; None without any."""
-    if (value := dataset.get(keyword)) is not None:
+    """Return an element from the top level, else the shared groups, else the first frame's groups; None if absent."""
+    value = dataset.get(keyword)
+    if value is not None:
         return value
     for sequence in ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence"):
-        for frame in (dataset.get(sequence) or ())[:1]:
-            for item in (frame.get(group) or ())[:1]:
-                if (value := item.get(keyword)) is not None:
-                    return value
+        for first_groups in (dataset.get(sequence) or ())[:1]:
+            value = _find_in_groups(first_groups, keyword, group)
+            if value is not None:
+                return value
     return None
+
+
+Lookup = Callable[[str, str], Any]
+"""Given the keywords of an element and of its functional group, returns its value for one frame; None if absent."""
+
+
+def frame_lookup(dataset: Dataset, frame: int) -> Lookup:
+    """Return an element lookup for one frame: it tries the frame's groups, the top level, then the shared groups."""
+    per_frame_groups = dataset.get("PerFrameFunctionalGroupsSequence") or ()
+    shared_groups = dataset.get("SharedFunctionalGroupsSequence") or ()
+    frame_groups = per_frame_groups[frame] if frame < len(per_frame_groups) else None
+
+    def lookup(keyword: str, group: str) -> Any:
+        value = _find_in_groups(frame_groups, keyword, group)
+        if value is None:
+            value = dataset.get(keyword)
+        if value is None and shared_groups:
+            value = _find_in_groups(shared_groups[0], keyword, group)
+        return value
+
+    return lookup
+
+
+def _find_in_groups(groups: Dataset | None, keyword: str, group: str) -> Any:
+    """Return ``groups.<group>[0].<keyword>``; None if any part of that is absent."""
+    items = None if groups is None else groups.get(group)
+    return items[0].get(keyword) if items else None
 
 
 def parse_numbers(value: Any) -> list[float]:
@@ -95,6 +133,9 @@ def storage_class(dataset: Dataset) -> str:
     return read_text(dataset, "SOPClassUID").removeprefix("1.2.840.10008.5.1.4.1.1.")
 
 
+# -- Patient and study -------------------------------------------------------------------------------------------------
+
+
 def patient_pseudonym(dataset: Dataset) -> str:
     """Return the pseudonym of the patient: of `PatientID`, after `IssuerOfPatientID` if given; empty without an id."""
     issuer = read_text(dataset, "IssuerOfPatientID")
@@ -110,13 +151,17 @@ def patient_pseudonym_without_issuer(dataset: Dataset) -> str:
 
 
 def list_aliases(dataset: Dataset) -> tuple[str, ...]:
-    """Return further pseudonyms, which separate patients with equal ids: see `medvid.cohort.header_aliases`."""
-    patient_id = re.sub(r"[\W_]", "", read_text(dataset, "PatientID").casefold())
+    """Return further pseudonyms, which help to decide whether two files are of the same patient.
+
+    Each has a prefix: ``unissued=…`` is the id without its issuer, and ``trait=…`` is the name or the birth date. See
+    `medvid.cohort.header_aliases`.
+    """
+    patient_id = _keep_alphanumerics(read_text(dataset, "PatientID").casefold())
     if not patient_id:
         return ()
     aliases = [UNISSUED + patient_pseudonym_without_issuer(dataset)] if read_text(dataset, "IssuerOfPatientID") else []
     # Anonymisers make names from the id or from a counter, and round birth dates to the first of January.
-    name = re.sub(r"[\W_]", "", read_text(dataset, "PatientName").casefold())
+    name = _keep_alphanumerics(read_text(dataset, "PatientName").casefold())
     is_real_name = name.isalpha() and patient_id not in name
     if is_real_name:
         aliases.append(TRAIT + pseudonym("name", name))
@@ -129,8 +174,13 @@ def list_aliases(dataset: Dataset) -> tuple[str, ...]:
 
 def is_placeholder(dataset: Dataset) -> bool:
     """Whether `PatientID` is a word that anonymisers write for everybody, and so no id."""
-    name = read_text(dataset, "PatientID")
-    return bool(name) and _PLACEHOLDER_ID.fullmatch(re.sub(r"[\W_]", "", name)) is not None
+    patient_id = read_text(dataset, "PatientID")
+    return bool(patient_id) and _PLACEHOLDER_ID.fullmatch(_keep_alphanumerics(patient_id)) is not None
+
+
+def _keep_alphanumerics(text: str) -> str:
+    """Remove all but letters and digits: ``Doe^Jane_2`` → ``DoeJane2``."""
+    return re.sub(r"[\W_]", "", text)
 
 
 def study_pseudonym(dataset: Dataset) -> str:
@@ -138,34 +188,12 @@ def study_pseudonym(dataset: Dataset) -> str:
     return pseudonym("study", read_text(dataset, "StudyInstanceUID"))
 
 
+# -- Pixels ------------------------------------------------------------------------------------------------------------
+
+
 def is_screenshot(dataset: Dataset) -> bool:
     """Whether this is a secondary capture of an ultrasound machine's screen, or of an unknown one."""
     return storage_class(dataset) == _SECONDARY_CAPTURE and read_text(dataset, "Modality") in ("US", "OT", "SC")
-
-
-Lookup = Callable[[str, str], Any]
-"""Given the keywords of an element and of its functional group, returns its value for one frame; None if absent."""
-
-
-def frame_lookup(dataset: Dataset, frame: int) -> Lookup:
-    """Return an element lookup for one frame: in its per-frame functional groups, the data set, or the shared ones."""
-    per_frame_groups = dataset.get("PerFrameFunctionalGroupsSequence") or ()
-    shared_groups = dataset.get("SharedFunctionalGroupsSequence") or ()
-    frame_groups = per_frame_groups[frame] if frame < len(per_frame_groups) else None
-
-    def find_in_groups(groups: Dataset | None, keyword: str, group: str) -> Any:
-        items = None if groups is None else groups.get(group)
-        return items[0].get(keyword) if items else None
-
-    def lookup(keyword: str, group: str) -> Any:
-        value = find_in_groups(frame_groups, keyword, group)
-        if value is None:
-            value = dataset.get(keyword)
-        if value is None and shared_groups:
-            value = find_in_groups(shared_groups[0], keyword, group)
-        return value
-
-    return lookup
 
 
 def read_rescale(lookup: Lookup) -> tuple[float, float]:
@@ -183,6 +211,9 @@ def pixel_aspect(dataset: Dataset, spacing_mm: tuple[float, float] | None) -> fl
     return sides[1] / sides[0] if len(sides) == 2 and min(sides) > 0 else 1.0
 
 
+# -- Frame times -------------------------------------------------------------------------------------------------------
+
+
 def read_timing(dataset: Dataset, num_frames: int) -> CineInfo:
     """Return the frame rate, the time of each frame if they are uneven, and warnings about unreliable timing."""
     timings = _list_timings(dataset, num_frames)
@@ -192,28 +223,42 @@ def read_timing(dataset: Dataset, num_frames: int) -> CineInfo:
         notes.append("FrameTimeVector does not give a time for every frame and is ignored.")
     if not timings:
         return CineInfo(num_frames, notes=tuple(notes))
-    used_keyword, (fps, times_s) = next(iter(timings.items()))
+    used_keyword, (fps, times_s) = next(iter(timings.items()))  # the most reliable one
     if used_keyword == _PLAYBACK_RATE:
         notes.append(f"The only frame rate is {_PLAYBACK_RATE}, which may not be that of the recording.")
-    tolerance_fps = max(0.1 * fps, 1.0)  # CineRate is a whole number
-    for keyword, timing in timings.items():
-        if keyword != _PLAYBACK_RATE and abs(timing.fps - fps) > tolerance_fps:
-            notes.append(f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used.")
+    notes += _list_rate_conflicts(timings, used_keyword)
     warnings = tuple(notes) if num_frames > 1 else ()
     return CineInfo(num_frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK_RATE)
+
+
+def _list_rate_conflicts(timings: dict[str, _FrameTiming], used_keyword: str) -> list[str]:
+    """Return a warning for each element whose frame rate contradicts the one used. The playback rate may differ."""
+    used_fps = timings[used_keyword].fps
+    tolerance_fps = max(0.1 * used_fps, 1.0)  # CineRate is a whole number
+    return [
+        f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used."
+        for keyword, timing in timings.items()
+        if keyword != _PLAYBACK_RATE and abs(timing.fps - used_fps) > tolerance_fps
+    ]
 
 
 def _list_timings(dataset: Dataset, num_frames: int) -> dict[str, _FrameTiming]:
     """Return the timing by each element that states one, the most reliable first (PS3.3 C.7.6.5).
 
-    `FrameTimeVector` contains the ms between a frame and the one before (its first value is meaningless), `FrameTime`
-    the ms between any two. If they disagree, `FrameIncrementPointer` decides. Zeros count as unknown.
+    1. FrameTimeVector: the ms between each frame and the one before, such as 0, 33, 34; the first value is meaningless.
+    2. FrameTime: the constant ms between frames. It comes first if it contradicts the vector, and FrameIncrementPointer
+       names it as the element to use.
+    3. CineRate, then RecommendedDisplayFrameRate: frames per second.
+
+    Zeros count as unknown.
     """
     timings: dict[str, _FrameTiming] = {}
     intervals_ms = parse_numbers(dataset.get("FrameTimeVector"))
-    if len(intervals_ms) == num_frames > 1 and min(intervals_ms[1:]) > 0:
+    has_value_per_frame = num_frames > 1 and len(intervals_ms) == num_frames
+    if has_value_per_frame and min(intervals_ms[1:]) > 0:
         timings["FrameTimeVector"] = _FrameTiming(*timing_from_intervals(intervals_ms[1:]))
-    if frame_time_ms := _read_positive_number(dataset, "FrameTime"):
+    frame_time_ms = _read_positive_number(dataset, "FrameTime")
+    if frame_time_ms:
         constant_timing = _FrameTiming(fps=1000 / frame_time_ms)
         contradicts_vector = any(abs(timing.fps / constant_timing.fps - 1) > 0.1 for timing in timings.values())
         points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME_TAG

@@ -5,7 +5,10 @@ one *segment* (a structure) on one image: as bits (type BINARY) or as fractions 
 frame shows all segments, and each pixel holds a segment's number. This module reads frames as they are stored;
 `medvid_standard.formats.placed_masks` combines them into the masks of a clip.
 
-As in `medvid_standard.formats.dicom`, errors name neither the file nor a value in it. UIDs become pseudonyms.
+An *instance* is one of the DICOM files that the masks annotate. It is identified by a *pseudonym*, a keyed hash of its
+SOP instance UID. A *functional group* is a nested sequence of elements that is stored per frame, or shared by all.
+
+To protect patients, errors name neither the file nor a value in it.
 """
 
 import functools
@@ -27,10 +30,11 @@ from medvid_standard.formats.planes import Plane, build_plane
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-_GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
+_GROUP_SEQUENCES = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
 _KEYWORDS = (
     *("SegmentationType", "SegmentSequence", "SegmentsOverlap", "MaximumFractionalValue", "PixelPaddingValue"),
-    *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", "Manufacturer", *_GROUPS),
+    *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", "Manufacturer"),
+    *_GROUP_SEQUENCES,
 )
 _DAMAGED_ERROR = "The DICOM Segmentation is truncated or damaged. Copy it again from its source, or export it again."
 
@@ -61,12 +65,12 @@ class SegmentationHeader:
         labels: the label of each segment by its number, without the background of a label map.
         layers: its frames.
         instances: all images that it refers to.
-        frame_of_reference: its frame of reference; empty if unknown.
+        frame_of_reference: pseudonym of the FrameOfReferenceUID, which names its coordinate system; empty if unknown.
         may_overlap: whether the header allows segments to overlap.
         threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
         background_values: the values of a label map that are background.
         bits_offset: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
-        predicted: whether ``predict`` wrote it, and no other program has written it since.
+        predicted: whether the command ``medvid predict`` wrote it, and no other program has written it since.
         automatic_segments: the segments whose SegmentAlgorithmType is AUTOMATIC.
     """
 
@@ -81,30 +85,6 @@ class SegmentationHeader:
     bits_offset: int | None
     predicted: bool = False
     automatic_segments: frozenset[int] = frozenset()
-
-
-def _functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
-    """Return the items of a frame's functional group: the per-frame ones, or else the shared ones."""
-    shared_groups, per_frame_groups = (dataset.get(name) or () for name in _GROUPS)
-    if frame < len(per_frame_groups) and (items := per_frame_groups[frame].get(keyword)):
-        return cast("Sequence[Dataset]", items)
-    if not shared_groups:
-        return ()
-    return shared_groups[0].get(keyword) or ()
-
-
-def _read_numbers(dataset: Dataset, frame: int, group: str, keyword: str) -> list[float]:
-    """The numbers in an element of a frame's functional group, or else of the image."""
-    items = _functional_group(dataset, frame, group)
-    return parse_numbers(items[0].get(keyword) if items else dataset.get(keyword))
-
-
-def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
-    """Where a frame lies; None unless position, orientation and spacing are all valid."""
-    position = _read_numbers(dataset, frame, "PlanePositionSequence", "ImagePositionPatient")
-    orientation = _read_numbers(dataset, frame, "PlaneOrientationSequence", "ImageOrientationPatient")
-    spacing = _read_numbers(dataset, frame, "PixelMeasuresSequence", "PixelSpacing")
-    return build_plane(position, orientation, spacing)
 
 
 def read_segmentation_header(path: str) -> SegmentationHeader:
@@ -123,24 +103,14 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
         size = (int(dataset.Rows), int(dataset.Columns))
         num_frames = int(dataset.get("NumberOfFrames") or 1)
         bits_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
-        num_described_frames = dicom_frames.count_per_frame_groups(dataset)
-        has_wrong_count = num_described_frames not in (0, num_frames)
-        has_more_frames_than_bytes = num_frames > file.size
-        if has_wrong_count or has_more_frames_than_bytes:
-            raise DataError(_DAMAGED_ERROR)
+        _check_frame_count(dataset, num_frames, file.size)
 
-        segmentation_type = dataset.get("SegmentationType")
-        is_label_map = segmentation_type == "LABELMAP"
-        segments = dataset.get("SegmentSequence") or ()
-        automatic_numbers = [
-            int(segment.SegmentNumber) for segment in segments if segment.get("SegmentAlgorithmType") == "AUTOMATIC"
-        ]
-        all_labels = {int(segment.SegmentNumber): _segment_label(segment) for segment in segments}
-        background_values = _find_background_values(dataset, all_labels) if is_label_map else frozenset[int]()
-        labels = {number: label for number, label in all_labels.items() if number not in background_values}
+        is_label_map = dataset.get("SegmentationType") == "LABELMAP"
+        automatic_numbers = _list_automatic_segments(dataset)
+        labels, background_values = _read_labels(dataset, is_label_map)
         layers = tuple(_read_layer(dataset, frame, labels, is_label_map) for frame in range(num_frames))
-        max_fraction, *_ = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
-        is_predicted = dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments)
+        is_fully_automatic = len(automatic_numbers) == len(_list_segments(dataset))
+        is_predicted = dataset.get("Manufacturer") == "medvid" and is_fully_automatic
         return SegmentationHeader(
             size=size,
             labels=labels,
@@ -148,12 +118,53 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
             instances=_collect_source_instances(dataset, layers),
             frame_of_reference=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
             may_overlap=not is_label_map and dataset.get("SegmentsOverlap") != "NO",
-            threshold=max_fraction / 2 if segmentation_type == "FRACTIONAL" else 0,
+            threshold=_read_threshold(dataset),
             background_values=background_values,
             bits_offset=bits_offset,
             predicted=is_predicted,
             automatic_segments=frozenset(automatic_numbers),
         )
+
+
+def _check_frame_count(dataset: Dataset, num_frames: int, file_size: int) -> None:
+    """Raise a `DataError` if NumberOfFrames contradicts the per-frame functional groups or the size of the file."""
+    num_described_frames = dicom_frames.count_per_frame_groups(dataset)
+    has_wrong_count = num_described_frames not in (0, num_frames)
+    has_more_frames_than_bytes = num_frames > file_size
+    if has_wrong_count or has_more_frames_than_bytes:
+        raise DataError(_DAMAGED_ERROR)
+
+
+def _list_segments(dataset: Dataset) -> Sequence[Dataset]:
+    return dataset.get("SegmentSequence") or ()
+
+
+def _list_automatic_segments(dataset: Dataset) -> list[int]:
+    """Return the numbers of the segments that an algorithm made without a person's help."""
+    automatic = (segment for segment in _list_segments(dataset) if segment.get("SegmentAlgorithmType") == "AUTOMATIC")
+    return [int(segment.SegmentNumber) for segment in automatic]
+
+
+def _read_labels(dataset: Dataset, is_label_map: bool) -> tuple[dict[int, str], frozenset[int]]:
+    """Return the label of each foreground segment by its number, and the pixel values of a label map's background."""
+    all_labels = {int(segment.SegmentNumber): _read_segment_label(segment) for segment in _list_segments(dataset)}
+    if not is_label_map:
+        return all_labels, frozenset()
+    background_values = _find_background_values(dataset, all_labels)
+    labels = {number: label for number, label in all_labels.items() if number not in background_values}
+    return labels, background_values
+
+
+def _read_segment_label(segment: Dataset) -> str:
+    """Return a segment's SegmentLabel with single spaces; without one, a name such as ``segment2``."""
+    words = str(segment.get("SegmentLabel") or "").split()
+    return " ".join(words) or f"segment{int(segment.SegmentNumber)}"
+
+
+def _read_threshold(dataset: Dataset) -> float:
+    """Return the stored value above which a pixel belongs to its segment."""
+    max_fraction, *_ = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
+    return max_fraction / 2 if dataset.get("SegmentationType") == "FRACTIONAL" else 0
 
 
 def _find_background_values(dataset: Dataset, labels: Mapping[int, str]) -> frozenset[int]:
@@ -185,17 +196,14 @@ def _find_bit_packed_pixels(stream: BinaryIO, file_size: int, dataset: Dataset, 
     if syntax.is_encapsulated or syntax.is_deflated:
         return None
     pixel_offset = stream.tell() + (8 if syntax.is_implicit_VR else 12)  # after the element's tag, VR and length
-    if 8 * (file_size - pixel_offset) < num_pixels * dataset.BitsAllocated:
+    available_bits = 8 * (file_size - pixel_offset)
+    if available_bits < num_pixels * dataset.BitsAllocated:
         raise DataError(_DAMAGED_ERROR)
     return pixel_offset if dataset.BitsAllocated == 1 else None
 
 
-def _segment_label(segment: Dataset) -> str:
-    return " ".join(str(segment.get("SegmentLabel") or "").split()) or f"segment{int(segment.SegmentNumber)}"
-
-
 def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_label_map: bool) -> MaskLayer:
-    """Describe one frame. It must name its segment, unless the file has only one segment or is a label map."""
+    """Parse one frame. It must name its segment, unless the file has only one segment or is a label map."""
     referenced_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber")
     segment_numbers = referenced_numbers or [*labels]
     names_one_segment = len(segment_numbers) == 1 and segment_numbers[0] in labels
@@ -204,7 +212,7 @@ def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_labe
             f"Frame {frame + 1} of the DICOM Segmentation names none of its segments (ReferencedSegmentNumber). "
             "Export it again."
         )
-    derivations = _functional_group(dataset, frame, "DerivationImageSequence")
+    derivations = _get_functional_group(dataset, frame, "DerivationImageSequence")
     sources = _list_references(
         [item for derivation in derivations for item in derivation.get("SourceImageSequence") or ()]
     )
@@ -217,11 +225,36 @@ def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_labe
     )
 
 
+def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
+    """Where a frame lies; None unless position, orientation and spacing are all valid."""
+    position = _read_numbers(dataset, frame, "PlanePositionSequence", "ImagePositionPatient")
+    orientation = _read_numbers(dataset, frame, "PlaneOrientationSequence", "ImageOrientationPatient")
+    spacing = _read_numbers(dataset, frame, "PixelMeasuresSequence", "PixelSpacing")
+    return build_plane(position, orientation, spacing)
+
+
+def _read_numbers(dataset: Dataset, frame: int, group: str, keyword: str) -> list[float]:
+    """The numbers in an element of a frame's functional group, or else of the image."""
+    items = _get_functional_group(dataset, frame, group)
+    return parse_numbers(items[0].get(keyword) if items else dataset.get(keyword))
+
+
+def _get_functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
+    """Return the items of a frame's functional group: the per-frame ones, or else the shared ones."""
+    shared_groups, per_frame_groups = (dataset.get(name) or () for name in _GROUP_SEQUENCES)
+    if frame < len(per_frame_groups) and (items := per_frame_groups[frame].get(keyword)):
+        return cast("Sequence[Dataset]", items)
+    if not shared_groups:
+        return ()
+    return shared_groups[0].get(keyword) or ()
+
+
 def _list_references(items: Sequence[Dataset]) -> tuple[tuple[str, int | None], ...]:
     """Return the distinct pairs (SOP instance, frame number or None) that the items of a sequence refer to."""
     references: list[tuple[str, int | None]] = []
     for item in items:
-        if instance := dicom_frames.instance_name(item.get("ReferencedSOPInstanceUID")):
+        instance = dicom_frames.instance_name(item.get("ReferencedSOPInstanceUID"))  # a pseudonym
+        if instance:
             frames = parse_numbers(item.get("ReferencedFrameNumber"))
             references += [(instance, int(frame)) for frame in frames] if frames else [(instance, None)]
     return tuple(dict.fromkeys(references))

@@ -5,7 +5,11 @@ cropped. When a data set is listed, `medvid_standard.datasets.masks.mask_formats
 to which frame, and saves that in `Source.options` as a `MaskStack`, `NrrdMaskVolume` or `SegmentationMasks`. The
 readers here look up that image, align it with its frame, and convert its values to class indices.
 
-They raise a `DataError` if a file cannot be read, or holds a value that is no class or segment.
+Each reader takes a `Source` (the files of one clip's masks, and the options above) and the frames to read. A *raw* mask
+holds the stored pixel values. A *segment* is one structure of a DICOM Segmentation, and has a number there. A *label
+map* is an image whose pixels are such numbers. `UNLABELLED` is the class index of pixels that nobody annotated.
+
+The readers raise a `DataError` if a file cannot be read, or holds a value that is no class or segment.
 """
 
 import contextlib
@@ -60,7 +64,7 @@ class MaskStack:
 
 @dataclass(frozen=True)
 class NrrdMaskVolume(MaskStack):
-    """Reader options for masks in a single-layer NRRD file."""
+    """Reader options for masks in an NRRD label map. ``placement`` says which frames and pixels the file covers."""
 
     placement: Placement = field(kw_only=True)
 
@@ -191,7 +195,9 @@ def read_segments(source: Source, frames: Sequence[int]) -> Array:
 
 def _sort_for_painting(masks_by_class: dict[int, Array]) -> list[int]:
     """Return `UNLABELLED` first, then the classes from the largest to the smallest: later ones overwrite earlier."""
-    return sorted(masks_by_class, key=lambda label: (label != UNLABELLED, -np.count_nonzero(masks_by_class[label])))
+    classes = [label for label in masks_by_class if label != UNLABELLED]
+    classes.sort(key=lambda label: -np.count_nonzero(masks_by_class[label]))
+    return [UNLABELLED, *classes] if UNLABELLED in masks_by_class else classes
 
 
 def read_masks_by_class(source: Source, frame: int, file_index: int | None = None) -> dict[int, Array]:
@@ -208,7 +214,8 @@ def read_masks_by_class(source: Source, frame: int, file_index: int | None = Non
                     f"The DICOM Segmentation holds the value {segment_number}, which is none of its segments. Export "
                     "it again."
                 )
-            if class_index := class_by_segment.get(segment_number):
+            class_index = class_by_segment.get(segment_number, 0)
+            if class_index != 0:  # 0 is the background
                 aligned_mask = resize_mask(image.turn.apply(mask), options.size)
                 masks_by_class[class_index] = masks_by_class.get(class_index, False) | aligned_mask
     return masks_by_class
@@ -218,8 +225,9 @@ def _read_segment_masks(path: str, image_index: int) -> dict[int, Array]:
     """Return the mask, bool [H,W], of each segment in one stored image of a Segmentation, by segment number."""
     segmentation = dicom_seg.read_segmentation_header(path)
     (pixels,) = dicom_seg.read_layers(path, [image_index])
-    if segment_number := segmentation.layers[image_index].segment:
+    segment_number = segmentation.layers[image_index].segment
+    is_label_map = segment_number == 0
+    if not is_label_map:
         return {segment_number: pixels > segmentation.threshold}
-    # The image names no segment, so it is a label map whose values are segment numbers.
     segment_numbers = [value for value in np.unique(pixels).tolist() if value not in segmentation.background_values]
     return {number: pixels == number for number in segment_numbers}

@@ -1,7 +1,13 @@
 """A timm image network as a feature pyramid encoder, and a U-Net decoder for its levels.
 
 A *level* is a feature map of one size, and its *reduction* is the factor by which it downsamples the frame. M is the
-number of frames.
+number of frames. For example, `Pyramid` has these levels with ``width=32``:
+
+| reduction | 2 | 4 | 8 | 16 | 32 |
+| --- | --- | --- | --- | --- | --- |
+| channels | 16 | 32 | 64 | 128 | 128 |
+| source, with a ResNet | stem | stage 1 | stage 2 | stage 3 | stage 4 |
+| source, with a ViT of 12 blocks | convolutions of the frame | the same | block 4 | block 8 | block 12 |
 """
 
 import math
@@ -29,7 +35,7 @@ VIT_REDUCTIONS = (8, 16, 32)
 """The reductions to which a ViT's maps are resized. Finer levels come from convolutions of the frame."""
 
 STANDARDISE_EPS = 1e-3
-"""Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
+"""Added to the variance when standardising, so that a blank frame is not amplified. Its root is two grey levels."""
 
 CONTRAST_WINDOW = 15
 """The side, in pixels, of the square whose mean `LocalContrast` subtracts from each pixel."""
@@ -54,6 +60,11 @@ class Pyramid(nn.Module):
 
     Attributes:
         net: timm's network, under timm's parameter names.
+        is_vit: whether ``net`` is treated as a plain Vision Transformer.
+        indices: which of timm's feature maps become levels.
+        narrow: for each of those maps, a 1x1 projection to the channels of its level.
+        details: strided convolutions of the frame, one for each fine level that ``net`` lacks; may be empty.
+        finest: the convolutions of the full-resolution level; None without one.
         widths: channels of each level.
         reductions: the factor by which each level downsamples the frame.
 
@@ -85,11 +96,11 @@ class Pyramid(nn.Module):
         prune_backbone(self.net, self.indices, prune_norm=not self.is_vit)
         self.reductions = [level.reduction for level in levels]
         self.widths = [_choose_width(width, level.reduction) for level in levels]
-        self.narrow = nn.ModuleList(  # 1x1 projections of timm's maps to ``widths``
+        self.narrow = nn.ModuleList(
             _make_conv_block(level.channels, level_width, kernel_size=1)
             for level, level_width in zip(levels, self.widths, strict=True)
         )
-        self.details = nn.ModuleList()  # strided convolutions of the frame, for fine levels that the network lacks
+        self.details = nn.ModuleList()
         if self.is_vit or len(levels) < MIN_LEVELS:
             self._prepend_fine_levels(channels, width)
         self.finest: nn.Sequential | None = None
@@ -98,7 +109,7 @@ class Pyramid(nn.Module):
         self.to(memory_format=torch.channels_last)  # a third less time on a CPU
 
     def _prepend_fine_levels(self, channels: int, width: int) -> None:
-        """Add a level for each reduction that is finer than the network's first."""
+        """Fill ``details`` with the levels finer than the network's first, and extend ``reductions`` and ``widths``."""
         fine_reductions = [reduction for reduction in (2, 4, 8, 16) if reduction < self.reductions[0]]
         fine_widths = [_choose_width(width, reduction) for reduction in fine_reductions]
         self.reductions = [*fine_reductions, *self.reductions]
@@ -107,6 +118,7 @@ class Pyramid(nn.Module):
             self.details.append(_make_double_conv(in_channels, out_channels, stride=2))
 
     def _prepend_full_resolution_level(self, channels: int, width: int) -> None:
+        """Create ``finest``, and extend ``reductions`` and ``widths``."""
         finest_width = max(1, 3 * width // 8)
         self.reductions.insert(0, 1)
         self.widths.insert(0, finest_width)
@@ -121,18 +133,19 @@ class Pyramid(nn.Module):
             )
         levels = [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
         if self.details:
-            levels = self._build_levels(frames, levels)
+            levels = self._join_with_fine_levels(frames, levels)
         return levels if self.finest is None else [self.finest(frames), *levels]
 
-    def _build_levels(self, frames: Tensor, maps: Sequence[Tensor]) -> list[Tensor]:
-        """Return the fine levels of the frames, and the maps, each at half the size of the level before."""
+    def _join_with_fine_levels(self, frames: Tensor, maps: Sequence[Tensor]) -> list[Tensor]:
+        """Return the levels of ``details``, then the network's maps, each resized to half of the level before it."""
         levels = []
-        for halve in self.details:
-            frames = halve(frames)
-            levels.append(frames)
-        for level in maps:
+        features = frames
+        for downsample in self.details:
+            features = downsample(features)
+            levels.append(features)
+        for feature_map in maps:
             size = [(side + 1) // 2 for side in levels[-1].shape[2:]]
-            scaled = F.interpolate(level, size, mode="bilinear", align_corners=False)
+            scaled = F.interpolate(feature_map, size, mode="bilinear", align_corners=False)
             levels.append(scaled.contiguous(memory_format=torch.channels_last))
         return levels
 
@@ -172,7 +185,7 @@ def _select_levels(net: Any, channels: int, coarsest: int) -> tuple[bool, list[_
 
 
 def _list_maps(net: Any, channels: int, norm: bool = False) -> list[_Level]:
-    """Describe all feature maps of a network, before or after its last norm."""
+    """Run a network on a blank frame to measure all its feature maps; with ``norm``, after its last norm."""
     with try_backbone(net, channels) as frame:
         shapes = [maps.shape for maps in net.forward_intermediates(frame, norm=norm, intermediates_only=True)]
     ratios = (frame.shape[-1] / shape[-1] for shape in shapes)
@@ -183,11 +196,15 @@ def _list_maps(net: Any, channels: int, norm: bool = False) -> list[_Level]:
 def _select_vit_blocks(maps: Sequence[_Level], coarsest: int) -> list[_Level]:
     """Choose a block of a ViT for each coarse level, at even distances up to the last block."""
     reductions = [reduction for reduction in VIT_REDUCTIONS if reduction <= coarsest][: len(maps)]
-    blocks = [maps[len(maps) * position // len(reductions) - 1] for position in range(1, len(reductions) + 1)]
-    return [block._replace(reduction=reduction) for block, reduction in zip(blocks, reductions, strict=True)]
+    levels = []
+    for level_number, reduction in enumerate(reductions, 1):
+        block_number = len(maps) * level_number // len(reductions)  # 4, 8 and 12 for three levels of 12 blocks
+        levels.append(maps[block_number - 1]._replace(reduction=reduction))
+    return levels
 
 
 def _choose_width(width: int, reduction: int) -> int:
+    """Return the channels of a level: ``width`` at reduction 4, in proportion elsewhere, and at most 4 × ``width``."""
     return max(1, min(width * reduction // 4, 4 * width))
 
 

@@ -1,7 +1,15 @@
-"""Cross-entropy and focal loss for the classes of clips and frames: labels, grades, phases, instants and anomalies."""
+"""Cross-entropy and focal loss for the classes of clips and frames.
+
+An *output* (`OutputSpec`) is one thing that a model predicts, and its *task* says of what kind it is. Besides classes,
+there are *instants* (events at one frame, such as end-diastole), *ordinal* grades, and anomalies. An anomaly label is
+*weak* if it says only whether a video is abnormal, and not in which frames.
+
+A loss returns named *terms*, each summed over the batch. ``counts`` returns the number of clips or frames in each sum,
+and the training loop divides one by the other. Shapes: B clips, T frames, K classes. *Real* frames are not padding.
+"""
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -36,7 +44,7 @@ class Criterion:
 
     def compute_categorical(self, logits: Tensor, target: Tensor) -> Tensor:
         """Return the loss [N,...] of logits [N,K,...], for class indices [N,...] or probabilities [N,K,...]."""
-        weights = self._send_weights(logits)
+        weights = self._get_weights(logits)
         if not self.gamma:
             return F.cross_entropy(logits, target, weights, reduction="none", label_smoothing=self.label_smoothing)
         log_probabilities = logits.log_softmax(1)
@@ -48,13 +56,15 @@ class Criterion:
 
     def compute_binary(self, logits: Tensor, target: Tensor) -> Tensor:
         """Return the loss of each logit [...,K], for targets of the same shape."""
-        weights = self._send_weights(logits)
+        weights = self._get_weights(logits)
         entropy = F.binary_cross_entropy_with_logits(logits, target, pos_weight=weights, reduction="none")
         if not self.gamma:
             return entropy
-        return entropy * (target - logits.sigmoid()).abs() ** self.gamma
+        miss_probability = (target - logits.sigmoid()).abs()  # 1 - p
+        return entropy * miss_probability**self.gamma
 
-    def _send_weights(self, like: Tensor) -> Tensor | None:
+    def _get_weights(self, like: Tensor) -> Tensor | None:
+        """Return the class weights as a tensor on the device of ``like``; None if there are none."""
         return send_constant(self.class_weights, like) if self.class_weights else None
 
 
@@ -77,26 +87,29 @@ class ClassLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of labelled clips or frames."""
-        name = self.output.name
-        read_target = frame_target if task_of(self.output).belongs_to == "frame" else clip_target
-        _, is_known = read_target(batch, name)
+        _, is_known = _read_target(self.output, batch)
         counts = {self.term_name: is_known.sum()}
         if self.output.task == "anomaly":
-            _, is_weak = weak_target(batch, name)
+            _, is_weak = weak_target(batch, self.output.name)
             counts[self.video_term_name] = is_weak.sum()
         return counts
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss."""
         stage_logits = list_stage_outputs(outputs, self.output)
-        loss_functions: dict[str, Callable[..., Tensor]] = {self.term_name: sum_class_losses}
+        class_losses = [sum_class_losses(self.criterion, self.output, logits, batch) for logits in stage_logits]
+        totals = {self.term_name: torch.stack(class_losses).sum()}
         if self.output.task == "anomaly":
-            loss_functions[self.video_term_name] = sum_video_losses
-        totals = {}
-        for term, compute_loss in loss_functions.items():
-            stage_losses = [compute_loss(self.criterion, self.output, logits, batch) for logits in stage_logits]
-            totals[term] = torch.stack(stage_losses).sum()
+            video_losses = [sum_video_losses(self.criterion, self.output, logits, batch) for logits in stage_logits]
+            totals[self.video_term_name] = torch.stack(video_losses).sum()
         return totals
+
+
+def _read_target(output: OutputSpec, batch: Batch) -> tuple[Tensor, Tensor]:
+    """Return an output's targets and where they are known, for each frame or each clip as its task requires."""
+    if task_of(output).belongs_to == "frame":
+        return frame_target(batch, output.name)
+    return clip_target(batch, output.name)
 
 
 def list_stage_outputs(outputs: Mapping[str, Tensor], output: OutputSpec) -> list[Tensor]:
@@ -111,13 +124,12 @@ def sum_class_losses(criterion: Criterion, output: OutputSpec, logits: Tensor, b
     | task | the criterion applies to |
     | --- | --- |
     | classification, frame_classification | the softmax of each clip or frame |
-    | instants | that of each frame; a quarter of an event counts for either neighbour of its frame |
+    | instants | the softmax of each frame; an event is spread over three frames, as 1/4, 1/2, 1/4 |
     | multilabel | the sigmoid of each label; mean over the known labels |
     | ordinal | the sigmoid of each threshold; sum over the thresholds (CORAL, Cao et al., 2020) |
     | anomaly | the sigmoid of each frame's score |
     """
-    read_target = frame_target if task_of(output).belongs_to == "frame" else clip_target
-    target, is_known = read_target(batch, output.name)
+    target, is_known = _read_target(output, batch)
     if output.task == "classification":
         losses = criterion.compute_categorical(logits, torch.where(is_known, target.long(), 0))
     elif output.task == "frame_classification":
@@ -129,7 +141,7 @@ def sum_class_losses(criterion: Criterion, output: OutputSpec, logits: Tensor, b
         losses = mean_of_known(criterion.compute_binary(logits, labels), is_labelled)
     elif output.task == "ordinal":
         losses = _compute_grade_losses(criterion, logits, torch.where(is_known, target, 0))
-    else:
+    else:  # anomaly
         losses = criterion.compute_binary(logits, target.to(logits))
     return torch.where(is_known, losses, 0).sum()
 
@@ -145,7 +157,10 @@ def _soften_instant_targets(target: Tensor, logits: Tensor) -> Tensor:
 
 
 def _compute_grade_losses(criterion: Criterion, logits: Tensor, grades: Tensor) -> Tensor:
-    """Return the loss [B] of the thresholds' logits [B,K-1]. A clip has the weight of its grade."""
+    """Return the ordinal loss [B], weighted by each clip's grade.
+
+    Logit k of [B,K-1] predicts whether the grade is above k: of four grades, grade 2 has the targets (1, 1, 0).
+    """
     is_above = torch.arange(logits.shape[1], device=logits.device) < grades[:, None]
     losses = replace(criterion, class_weights=()).compute_binary(logits, is_above.to(logits)).sum(1)
     if not criterion.class_weights:
@@ -217,5 +232,5 @@ def _is_abnormal_as_a_whole(case: Case, output: OutputSpec) -> bool:
 
 def _count_clip_frames(model: nn.Module) -> int:
     """Return how many frames of a video a clip spans; for a network made without medvid, all frames there are."""
-    info = getattr(model, "medvid", None)
+    info = getattr(model, "medvid", None)  # the clip settings that medvid attaches to the networks that it builds
     return int(info.frames * info.stride) if info is not None else sys.maxsize

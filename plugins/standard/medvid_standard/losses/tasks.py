@@ -3,6 +3,10 @@
 Calling a loss returns the *sum* of each term over the batch. Its method ``counts`` returns the number of clips or
 frames in each sum, and the training loop divides one by the other. Only known targets count: a missing one is skipped,
 never treated as zero. Frames are *real* unless they are padding.
+
+An *output* (`OutputSpec`) is one thing that a model predicts, and its *task* says of what kind it is. *Instants* are
+events at one frame, such as end-diastole. An anomaly label is *weak* if it says only whether a video is abnormal, and
+not in which frames. Shapes: B clips, T frames, K classes or points, D regressed numbers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,7 +55,7 @@ class ByTask:
     | classification | cross-entropy with label smoothing |
     | multilabel | binary cross-entropy, mean over labels |
     | frame_classification | cross-entropy of each frame, plus truncated smoothing (Farha & Gall, CVPR 2019, eq. 8) |
-    | instants | cross-entropy of each frame; a quarter of an event counts for either neighbour of its frame |
+    | instants | cross-entropy of each frame; an event is spread over three frames, as 1/4, 1/2, 1/4 |
     | points | `compute_heatmap_loss`; without heatmaps, the mean error of x and y, as fractions of the clip's size |
     | regression | squared or Huber error, in standard deviations of the training cases |
     | ordinal | binary cross-entropy of every threshold (CORAL, Cao et al., 2020) |
@@ -105,6 +109,7 @@ class ByTask:
         )
         mean_error_per_clip = mean_of_known(errors, has_estimate)
         visits_per_clip = is_visit.sum(1)
+        # `counts` counts every visit, so the sum must cover those without an estimate too.
         return (mean_error_per_clip * visits_per_clip).sum()
 
     def _compute_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
@@ -129,6 +134,7 @@ class ByTask:
         return torch.where(clip_has_target, mean_of_known(errors, is_known), 0).sum()
 
     def _choose_criterion(self, output: OutputSpec) -> Criterion:
+        """Return the cross-entropy of an output, with those of the settings that apply to its task."""
         return Criterion(
             class_weights=() if output.task == "ordinal" else self.config.class_weights,
             label_smoothing=self.config.label_smoothing if output.task == "classification" else 0.0,
@@ -146,8 +152,9 @@ class ByTask:
         is_real: Tensor = batch["frame_real"]
         video_loss = sum_video_losses(Criterion(), output, predicted, batch)
         scores = predicted.sigmoid() * is_real
-        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _find_real_pairs(is_real)).sum(1)
-        sparsity = scores.sum(1) * label
+        jumps = scores[:, 1:] - scores[:, :-1]
+        smoothness = (jumps.square() * _find_real_pairs(is_real)).sum(1)
+        sparsity = scores.sum(1) * label  # only abnormal videos (label 1) are penalised
         return {
             f"{output.name}/video": video_loss,
             f"{output.name}/smoothness": self.config.mil_smoothness * torch.where(is_weak, smoothness, 0).sum(),
@@ -173,7 +180,7 @@ def _count_targets(output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
 
 def _get_visit_values(batch: Batch, name: str) -> Tensor:
     """Return the values that were measured at each patient's earlier visits, [B,8]; NaN where there is no visit."""
-    values_and_ages: Tensor = batch["history"][name]
+    values_and_ages: Tensor = batch["history"][name]  # [B,8,2]: each visit's value, and how long ago it was
     values, _ = values_and_ages.unbind(-1)
     return values
 

@@ -1,12 +1,18 @@
 """Regression metrics, for numbers that are predicted for whole cases, such as the ejection fraction.
 
+An *output* of a model (`OutputSpec`) predicts one or more numbers, its *targets*. ``output.classes`` has their names,
+and ``output.center`` and ``output.scale`` their mean and standard deviation in the training cases (empty if unknown).
+
+A metric returns `MetricValues`, a dict whose key ``""`` holds the main value. The other keys are *sub-metrics*::
+
+    {"": 9.8, "bias": -1.2}  # one target
+    {"": 21.0, "EDV": 24.0, "EDV/bias": 3.1, "ESV": 18.0, "ESV/bias": 0.4}  # several: the main value is their mean
+
 Conventions:
 
 - Every case counts the same. Differences are predicted - true, in the unit of the target.
-- An output with several targets has a value for each, ``<metric>/<target>``. Their mean is its main value, which is
-  useful if they share a unit.
 - Undefined values (R² of equal values, a correlation with a constant) are NaN.
-- A metric with values per case is their mean.
+- ``is_mean`` marks a metric that is the mean of one value per case.
 """
 
 import math
@@ -67,11 +73,10 @@ class _PerTargetMetric(OutputMetric):
         ]
         if len(per_target) == 1:
             return per_target[0]
-        values = {"": mean([parts[""] for parts in per_target])}
+        values = {"": mean([target_values[""] for target_values in per_target])}
         for name, target_values in zip(output.classes, per_target, strict=True):
-            values |= {
-                f"{name}/{sub_metric}" if sub_metric else name: value for sub_metric, value in target_values.items()
-            }
+            for sub_metric, value in target_values.items():
+                values[f"{name}/{sub_metric}" if sub_metric else name] = value
         return values
 
 
@@ -88,6 +93,7 @@ class Agreement(_PerTargetMetric):
         return {"": self.formula(predicted, true)}
 
 
+# The name "mae" serves two metrics: the error per pixel for masks, and the error per case for numbers.
 build_mae = partial(build_for_masks_or_cases, "mae", of_masks=PixelError, of_cases=partial(Agreement, agreement.mae))
 build_rmse = partial(Agreement, agreement.rmse)
 build_r2 = partial(Agreement, agreement.r_squared)
@@ -149,7 +155,7 @@ class AUROCBelow(_PerTargetMetric):
 
 
 class _ChangeMetric(OutputMetric):
-    """A metric of the change since a target was last measured; it has no column if no case has an earlier value."""
+    """A metric of the change since the patient's last visit. It has no values if no case has an earlier visit."""
 
     def score_change(self, predicted: Floats, true: Floats) -> float:
         """Return the value from the changes [N], later minus earlier, of cases for which both are known."""
@@ -160,11 +166,12 @@ class _ChangeMetric(OutputMetric):
         last = _stack_targets(cases, output, "last")
         if np.isnan(last).all():
             return {}
-        predicted = _stack_targets(cases, output, "predicted") - last
-        true = _stack_targets(cases, output, "true") - last
-        is_known = ~np.isnan(true)
+        predicted_change = _stack_targets(cases, output, "predicted") - last
+        true_change = _stack_targets(cases, output, "true") - last
+        is_known = ~np.isnan(true_change)
         values = [
-            self.score_change(predicted[has_target, k], true[has_target, k]) for k, has_target in enumerate(is_known.T)
+            self.score_change(predicted_change[has_target, k], true_change[has_target, k])
+            for k, has_target in enumerate(is_known.T)
         ]
         return average_classes(output.classes, values)
 
@@ -172,9 +179,13 @@ class _ChangeMetric(OutputMetric):
 def _stack_targets(cases: Sequence[ScoredCase], output: OutputSpec, field: str) -> Floats:
     """Return the ``last``, ``true`` or ``predicted`` numbers [N,D]; NaN if unknown."""
     unknown = np.full(len(output.classes), math.nan)
-    numbers = stack_case_values(
-        cases, (field, output.name), lambda case: getattr(case, field).get(output.name, unknown)
-    )
+
+    def read_numbers(case: ScoredCase) -> Floats:
+        numbers_by_output: dict[str, Floats] = getattr(case, field)
+        return numbers_by_output.get(output.name, unknown)
+
+    cache_key = (field, output.name)
+    numbers = stack_case_values(cases, cache_key, read_numbers)
     return numbers.reshape(-1, len(unknown))
 
 
@@ -202,14 +213,17 @@ class CIndex(_ChangeMetric):
             return math.nan
         if not agreement.has_variation(predicted):
             return 0.5
-        # tau-b is (concordant - discordant) / √(pairs that differ in one · pairs that differ in the other)
         from scipy import stats  # takes more than a second
 
+        # With C concordant and D discordant pairs, among P pairs of unequal predictions and T of unequal true changes:
+        #   Kendall's tau-b = (C - D) / √(P T)
+        #   C-index = (C + (T - C - D) / 2) / T = (1 + (C - D) / T) / 2 = (1 + tau-b √(P / T)) / 2
         tau = float(stats.kendalltau(predicted, true).statistic)
         return (1 + tau * math.sqrt(_count_unequal_pairs(predicted) / _count_unequal_pairs(true))) / 2
 
 
 def _count_unequal_pairs(values: Floats) -> int:
     """Return the number of unequal pairs of values."""
-    counts = np.unique(values, return_counts=True)[1]
-    return int(len(values) ** 2 - (counts**2).sum()) // 2
+    _, counts = np.unique(values, return_counts=True)
+    num_equal_ordered_pairs = (counts**2).sum()  # of all N² ordered pairs, including each value with itself
+    return int(len(values) ** 2 - num_equal_ordered_pairs) // 2
