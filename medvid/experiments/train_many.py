@@ -32,7 +32,7 @@ from medvid.settings.origins import DEFAULT
 from medvid.settings.parsing import format_override, parse_overrides
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.default_loss import compose_for_outputs
-from medvid.training.setup import check_data, require_trained_heads_early
+from medvid.training.setup_checks import check_data, require_trained_heads_early
 from medvid.training.weights import PlanAndWeights
 from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError

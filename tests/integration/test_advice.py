@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.evaluation.analysis.stored_predictions import read_pixels
 from medvid.settings.composition import resolve_config
-from medvid.training.setup import check_data
+from medvid.training.setup_checks import check_data
 from medvid_core import OutputSpec, create_model, list_models, load_model, plugins
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError

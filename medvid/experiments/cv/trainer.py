@@ -29,7 +29,7 @@ from medvid.settings.evaluation import VALIDATION_KEYS
 from medvid.settings.parsing import format_override, quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
-from medvid.training.setup import check_data
+from medvid.training.setup_checks import check_data
 from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.runs.stored import StoredRun

@@ -13,7 +13,7 @@ from medvid.own.models import register_model_temporarily
 from medvid.settings.composition import resolve_config
 from medvid.settings.method import describe_method
 from medvid.training.planner import read_plan
-from medvid.training.setup import require_trained_heads_early
+from medvid.training.setup_checks import require_trained_heads_early
 from medvid_core.losses.base import build_loss
 from medvid_core.models.build import build_model, make_model_info
 from medvid_core.plugins import registry
