@@ -2,9 +2,12 @@
 
 Like those of `medvid.api`, each function runs the same code as the command of that name. Commands select everything by
 name, so a function first registers the caller's Python objects (network, loss, optimiser, ...) under temporary names,
-which last until the call returns. It then passes these names on as ``key=value`` overrides.
+which last until the call returns. It then passes these names on as ``key=value`` overrides. For example,
+``loss=my_loss`` becomes an override ``loss.name=…``.
 
 A *row* of a comparison is one line of its table: a model with its settings, or the finished runs of one model.
+
+``flags`` are the options of the equivalent command line, which `run_as_command` records with the results.
 """
 
 import os
@@ -77,18 +80,17 @@ def cross_validate(
     with (
         model_registration as model_name,
         register_components(loss, metrics, callbacks, folder) as component_overrides,
-        register_optimizer_and_transform(optimizer, transform, settings, folder) as training_settings,
+        register_optimizer_and_transform(optimizer, transform, settings, folder) as optimizer_and_transform,
     ):
         request = TrainingRequest(
             model=model_name,
             data=expand_to_text("data", data),
-            settings=[*to_overrides(settings), *component_overrides, *to_overrides(training_settings)],
+            settings=[*to_overrides(settings), *component_overrides, *to_overrides(optimizer_and_transform)],
             weights=expand_to_path("weights", weights),
             yes=accept_terms,
             out=folder,
         )
-        options = CvOptions(folds=None if folds is None else _require_integer("folds", folds), final=bool(final))
-        # The equivalent command line, which is recorded with the results.
+        options = CvOptions(folds=_parse_folds(folds), final=bool(final))
         flags: dict[str, object] = {
             "model": model_name,
             "data": request.data,
@@ -171,41 +173,46 @@ def compare(
     folder = _require_folder(out)
     with ExitStack() as registrations:
         component_overrides = registrations.enter_context(register_components(loss, metrics, callbacks, folder))
-        training_settings = registrations.enter_context(
+        optimizer_and_transform = registrations.enter_context(
             register_optimizer_and_transform(optimizer, transform, settings, folder)
         )
         row_reader = _RowReader(folder, settings, has_data=bool(data), registrations=registrations)
         finished_runs, rows_to_train = row_reader.read(models)
-        _check_components_fit_rows(rows_to_train, training_settings, callbacks, loss)
+        _check_components_fit_rows(rows_to_train, optimizer_and_transform, callbacks, loss)
 
-        overrides = [*to_overrides(settings), *component_overrides, *to_overrides(training_settings)]
         request = TrainingRequest(
             data=expand_to_text("data", data),
-            settings=overrides,
+            settings=[*to_overrides(settings), *component_overrides, *to_overrides(optimizer_and_transform)],
             weights=expand_to_path("weights", weights),
             yes=accept_terms,
         )
         options = CompareOptions(
             runs=finished_runs,
             models=rows_to_train,
-            folds=None if folds is None else _require_integer("folds", folds),
+            folds=_parse_folds(folds),
             seeds=_require_integer("seeds", seeds),
         )
 
-        # The equivalent command line, which is recorded with the results.
-        flags: dict[str, object] = {
-            "models": ",".join(_format_named_argument(row.name, row.model) for row in rows_to_train),
-            "data": request.data,
-            "folds": options.folds,
-            "seeds": options.seeds,
-            "weights": request.weights,
-            "yes": accept_terms,
-            "out": folder,
-        }
-        run_arguments = [_format_named_argument(name, path) for name, paths in finished_runs.items() for path in paths]
-        action = partial(train_and_compare, request, options, folder)
-        result = run_as_command("compare", action, flags, [*run_arguments, *overrides], device, verbose)
-        return Comparison(result.path, result.printed)
+        return _run_comparison(request, options, folder, device, verbose)
+
+
+def _run_comparison(
+    request: TrainingRequest, options: CompareOptions, folder: Path, device: object, verbose: bool
+) -> Comparison:
+    """Run the command ``compare``, whose arguments are the folders of the finished runs, and then the overrides."""
+    flags: dict[str, object] = {
+        "models": ",".join(_format_named_argument(row.name, row.model) for row in options.models),
+        "data": request.data,
+        "folds": options.folds,
+        "seeds": options.seeds,
+        "weights": request.weights,
+        "yes": request.yes,
+        "out": folder,
+    }
+    run_arguments = [_format_named_argument(name, path) for name, paths in options.runs.items() for path in paths]
+    action = partial(train_and_compare, request, options, folder)
+    result = run_as_command("compare", action, flags, [*run_arguments, *request.settings], device, verbose)
+    return Comparison(result.path, result.printed)
 
 
 def _format_named_argument(row_name: str, value: str | Path) -> str:
@@ -215,14 +222,15 @@ def _format_named_argument(row_name: str, value: str | Path) -> str:
 
 def _check_components_fit_rows(
     rows_to_train: Sequence[Row],
-    training_settings: Mapping[str, object],
+    optimizer_and_transform: Mapping[str, object],
     callbacks: Sequence[object],
     loss: GivenLoss | None,
 ) -> None:
     """Reject a loss, optimiser, transform or callback that the rows cannot use."""
-    if (training_settings or callbacks) and not rows_to_train:
+    if (optimizer_and_transform or callbacks) and not rows_to_train:
         raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
-    if "optimizer.lr" in training_settings:
+    has_shared_optimizer = "optimizer.lr" in optimizer_and_transform  # a user's optimiser brings its learning rate
+    if has_shared_optimizer:
         _reject_inherited_learning_rate(rows_to_train)
     if loss is not None and not rows_to_train:
         raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
@@ -260,8 +268,8 @@ class _RowReader:
             raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
         if isinstance(models, Mapping) and not all(map(_is_row_name, models)):
             raise ConfigError(f"The rows {list(models)} are not all named. Give each a name with a letter or a digit.")
-        named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
 
+        named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
         finished_runs: dict[str, list[Path]] = {}
         rows_to_train = []
         for name, entry in named_entries:
@@ -270,10 +278,10 @@ class _RowReader:
                 case [*paths] if paths and all(map(self._is_run_folder, paths)):
                     finished_runs.setdefault(name, []).extend(Path(path).expanduser() for path in paths)
                 case [model] if model is not None:
-                    rows_to_train.append(Row(name, {}, self._register_model(name, model)))
+                    rows_to_train.append(Row(name=name, settings={}, model=self._register_model(name, model)))
                 case [model, Mapping() as row_settings] if model is not None and not self._is_run_folder(model):
                     overrides = self._register_settings(name, row_settings)
-                    rows_to_train.append(Row(name, overrides, self._register_model(name, model)))
+                    rows_to_train.append(Row(name=name, settings=overrides, model=self._register_model(name, model)))
                 case _:
                     raise ConfigError(f"{entry!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
         return finished_runs, rows_to_train
@@ -327,6 +335,10 @@ def _require_folder(out: PathArgument) -> Path:
     if folder is None:
         raise ConfigError("out is None. Give the folder to write to.")
     return folder
+
+
+def _parse_folds(folds: object) -> int | None:
+    return None if folds is None else _require_integer("folds", folds)
 
 
 def _require_integer(name: str, value: object) -> int:

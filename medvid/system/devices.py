@@ -1,4 +1,8 @@
-"""Device setup: create the Accelerator, set the TF32 and cuDNN flags, and select the kernel backends of a model."""
+"""Device setup: create the Accelerator, set the TF32 and cuDNN flags, and select the kernel backends of a model.
+
+A *device name* is the value of ``--device``: ``auto``, ``cpu``, ``mps`` (Apple's GPU), ``cuda``, or one GPU such as
+``cuda:1``. A *backend* is one of several implementations of a layer, such as a Triton kernel or plain PyTorch.
+"""
 
 import atexit
 import os
@@ -34,33 +38,50 @@ def create_accelerator(precision: str = "no") -> Accelerator:
             in float32.
         MedvidError: another process has not started.
     """
-    is_single_process = int(os.environ.get("WORLD_SIZE", "1")) == 1
+    is_single_process = _count_processes() == 1
     device_name = get_requested_device()
     require_device(device_name)
-    if device_name == "auto":
-        uses_gpu = is_cuda_usable() or (torch.backends.mps.is_available() and is_single_process)
-    else:
-        uses_gpu = device_name != "cpu"
+    uses_gpu = _selects_gpu(device_name, is_single_process)
     if uses_gpu and not is_single_process:
         _require_gpu_per_process()
     if device_name.startswith("cuda:"):
         torch.cuda.set_device(int(device_name.removeprefix("cuda:")))
     if precision == "fp16" and not uses_gpu:
         raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
+
     _reset_accelerate_if_changed(precision, uses_gpu, is_single_process)
     limit_threads()
-    limit_spinning_under_load()
-    try:
-        accelerator = Accelerator(cpu=not uses_gpu, mixed_precision=precision)
-    except torch.distributed.DistError as error:
-        reason = str(error).partition("\n")[0]
-        raise MedvidError(f"The processes could not join: {reason}. Look for an error on the other hosts.") from error
+    limit_spinning_under_load()  # idle CPU threads must not busy-wait while other programs need the cores
+    accelerator = _join_processes(precision, uses_gpu)
+
     if is_single_process and uses_gpu and accelerator.device.type == "cuda":
         # Without an index, other threads would resolve the device to GPU 0.
         PartialState().device = accelerator.state.device = torch.device("cuda", torch.cuda.current_device())
     atexit.unregister(destroy_process_groups)  # so that it is registered only once, however often this is called
     atexit.register(destroy_process_groups)
     return accelerator
+
+
+def _count_processes() -> int:
+    """Return the number of processes that torchrun has started on all machines; 1 without torchrun."""
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def _selects_gpu(device_name: str, is_single_process: bool) -> bool:
+    if device_name != "auto":
+        return device_name != "cpu"
+    if is_cuda_usable():
+        return True
+    return torch.backends.mps.is_available() and is_single_process
+
+
+def _join_processes(precision: str, uses_gpu: bool) -> Accelerator:
+    """Create the Accelerator, which waits for the other processes."""
+    try:
+        return Accelerator(cpu=not uses_gpu, mixed_precision=precision)
+    except torch.distributed.DistError as error:
+        reason = str(error).partition("\n")[0]
+        raise MedvidError(f"The processes could not join: {reason}. Look for an error on the other hosts.") from error
 
 
 def _reset_accelerate_if_changed(precision: str, uses_gpu: bool, is_single_process: bool) -> None:
@@ -113,8 +134,9 @@ def require_device(name: str) -> None:
     Raises:
         ConfigError: it does not; the message names an alternative.
     """
-    kind, _, index = name.partition(":")
-    if (index or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+    kind, _, index = name.partition(":")  # "cuda:1" gives "cuda" and "1"; "cuda" has the index ""
+    names_one_gpu = bool(index) or kind == "mps"
+    if names_one_gpu and _count_processes() > 1:
         alternative = spell_argument("device", "cuda" if index else "cpu")
         selection = ", and choose the GPUs with CUDA_VISIBLE_DEVICES" if index else ""
         raise ConfigError(f"Several processes cannot share {name}. Use {alternative}{selection}.")
@@ -125,16 +147,22 @@ def require_device(name: str) -> None:
             f"PyTorch finds no CUDA GPU here. Use {spell_argument('device', 'auto')} or cpu. For the reason: "
             "medvid-run doctor"
         )
-    if index and int(index) >= (num_gpus := torch.cuda.device_count()):
-        valid_names = "cuda:0" if num_gpus == 1 else f"cuda:0 to cuda:{num_gpus - 1}"
-        raise ConfigError(
-            f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. "
-            f"Use {spell_option('device')} {valid_names}."
-        )
+    if index:
+        _require_gpu_index(name, int(index))
     if kind == "cuda" and not is_cuda_usable(int(index or 0)):
         raise ConfigError(
             f"This PyTorch has no kernels for {name}. Use another {spell_option('device')}. "
             f"{explain_unusable_gpu()}".strip()
+        )
+
+
+def _require_gpu_index(name: str, index: int) -> None:
+    num_gpus = torch.cuda.device_count()
+    if index >= num_gpus:
+        valid_names = "cuda:0" if num_gpus == 1 else f"cuda:0 to cuda:{num_gpus - 1}"
+        raise ConfigError(
+            f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. "
+            f"Use {spell_option('device')} {valid_names}."
         )
 
 
@@ -148,8 +176,9 @@ def cuda_kernels(tf32: bool | None, cudnn_benchmark: bool | None) -> Iterator[No
     with ExitStack() as stack:
         if tf32 is not None:
             matmul = torch.backends.cuda.matmul
-            stack.enter_context(_switch_tf32(matmul, [matmul], tf32))
-            stack.enter_context(_switch_tf32(cudnn, [cudnn.conv, cudnn.rnn], tf32))  # type: ignore[attr-defined]
+            stack.enter_context(_switch_tf32(matmul, operations=[matmul], is_allowed=tf32))
+            cudnn_operations = [cudnn.conv, cudnn.rnn]  # type: ignore[attr-defined]
+            stack.enter_context(_switch_tf32(cudnn, operations=cudnn_operations, is_allowed=tf32))
         if cudnn_benchmark is not None:
             stack.callback(setattr, cudnn, "benchmark", cudnn.benchmark)
             cudnn.benchmark = cudnn_benchmark
@@ -158,16 +187,17 @@ def cuda_kernels(tf32: bool | None, cudnn_benchmark: bool | None) -> Iterator[No
 
 @contextmanager
 def _switch_tf32(library: Any, operations: Sequence[Any], is_allowed: bool) -> Iterator[None]:
-    """Set a library's older ``allow_tf32`` and the newer ``fp32_precision`` of its operations, and restore both.
+    """Allow or forbid TF32 in cuBLAS or cuDNN until the block ends. PyTorch has two flags for this, and both are set.
 
-    Kernels follow the newer flag. Reading the older one raises a RuntimeError while the two disagree, as they do in a
-    program that has set only the newer.
+    The older flag is ``library.allow_tf32``. The newer, which kernels follow, is ``fp32_precision`` of each operation:
+    ``"tf32"``, ``"ieee"`` (full float32), or ``"none"`` to inherit the global flag.
     """
-    precisions = [operation.fp32_precision for operation in operations]
+    previous_precisions = [operation.fp32_precision for operation in operations]
     try:
         was_allowed = library.allow_tf32
-    except RuntimeError:
-        was_allowed = "tf32" not in precisions
+    except RuntimeError:  # reading it fails while the two flags disagree, so it is the opposite of the newer
+        was_allowed = "tf32" not in previous_precisions
+
     library.allow_tf32 = is_allowed
     for operation in operations:
         operation.fp32_precision = "tf32" if is_allowed else "ieee"
@@ -175,7 +205,7 @@ def _switch_tf32(library: Any, operations: Sequence[Any], is_allowed: bool) -> I
         yield
     finally:
         library.allow_tf32 = was_allowed
-        for operation, precision in zip(operations, precisions, strict=True):
+        for operation, precision in zip(operations, previous_precisions, strict=True):
             operation.fp32_precision = "none"  # inherit the global flag again, if that gives the former value
             if operation.fp32_precision != precision:
                 operation.fp32_precision = precision
@@ -209,7 +239,8 @@ def choose_backends(
         trained: whether the model is already trained and only used here.
 
     Returns:
-        ``backend`` and ``reason``, joined by commas if modules chose differently. ``is_routine`` marks a routine one.
+        ``{"backend": name, "reason": text}``, each joined by commas if modules chose differently. If they all made the
+        same routine choice (see `Placeable.place`), it also holds ``"is_routine": True``.
 
     Raises:
         ConfigError: a requested backend cannot be used here.
@@ -223,12 +254,15 @@ def choose_backends(
         choices = list(dict.fromkeys(place(device, dtype, trained) for place in place_methods))  # unique, in order
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    if not choices:
-        return None
+    return _summarise_backends(choices) if choices else None
+
+
+def _summarise_backends(choices: Sequence[tuple[str, str] | tuple[str, str, bool]]) -> dict[str, Any]:
+    """Merge the distinct results of `Placeable.place`, each ``(name, reason)`` or ``(name, reason, is_routine)``."""
     if len(choices) == 1:
-        name, reason, *is_routine = choices[0]
+        name, reason, *optional_routine_flag = choices[0]
         summary: dict[str, Any] = {"backend": name, "reason": reason}
-        if any(is_routine):
+        if any(optional_routine_flag):
             summary["is_routine"] = True
         return summary
     return {

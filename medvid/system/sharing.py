@@ -46,10 +46,10 @@ class SharedList[T](list[T]):
     def __init__(self, items: Iterable[T] = ()) -> None:
         super().__init__(items)
         self._owner_pid = os.getpid()
-        self._packed: _PackedList[T] | None = None  # of a long list: what the workers read
-        self._packed_for_transfer: _PackedList[T] | None = (
-            None  # of a short list: what a spawned worker copies its items from
-        )
+        # Of a long list: what the workers read.
+        self._packed: _PackedList[T] | None = None
+        # Of a short list: what a spawned worker copies its items from.
+        self._packed_for_transfer: _PackedList[T] | None = None
 
     def pack(self) -> None:
         """Copy the items to shared memory, unless they are there already or the list is short."""
@@ -63,18 +63,25 @@ class SharedList[T](list[T]):
     @overload
     def __getitem__(self, index: slice) -> list[T]: ...
     def __getitem__(self, index: Any) -> Any:
-        if self._packed is None or os.getpid() == self._owner_pid:
+        if self._packed is None:
             return super().__getitem__(index)
-        return self._packed[index]  # in a forked worker, which must not touch the inherited objects
+        is_forked_worker = os.getpid() != self._owner_pid
+        if is_forked_worker:  # it must not touch the inherited objects
+            return self._packed[index]
+        return super().__getitem__(index)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        """Tell pickle how to rebuild this list: from shared memory in a spawned worker, else from a copy."""
+        """Tell pickle how to rebuild this list: as a class, and the arguments to call it with.
+
+        A spawned worker gets a view of a long list, and a copy of a short one. Any other pickle holds a copy.
+        """
         if not _is_spawning():
             return SharedList, (list(self),)
         self.pack()
         if self._packed is not None:
             return _PackedList, (self._packed.memory, self._packed.length)
-        # A short list is copied, but through shared memory: the pipe would block until the child has done its imports.
+        # A short list travels through shared memory too. Writing it to the pipe to the new process would block this
+        # process until the new one has done its imports.
         if self._packed_for_transfer is None:
             self._packed_for_transfer = _pack_items(self)
         return SharedList, (self._packed_for_transfer,)
@@ -196,9 +203,15 @@ def _freeze_gc_in_forks() -> None:
 class _GcState:
     """The process-wide state that `pause_gc` and `unfreeze_gc_afterwards` share.
 
-    Attributes:
-        is_frozen: whether `pause_gc` has called ``gc.freeze``, which exempts all existing objects from collection.
-        is_collection_due: whether they have been unfrozen since, so that the next `pause_gc` must first collect them.
+    If one process makes several runs, it goes through this cycle::
+
+        event                                     is_frozen   is_collection_due
+        `pause_gc` ends with very many objects    True        False               gc.freeze()
+        the run ends (`unfreeze_gc_afterwards`)   False       True                gc.unfreeze()
+        the next `pause_gc` begins                False       False               gc.collect()
+
+    ``gc.freeze`` exempts all existing objects from collection. Without the last step, the next run would freeze the
+    garbage of the previous one.
     """
 
     is_frozen = False

@@ -1,14 +1,22 @@
 """Parity tests: compare a reimplementation with stored outputs of the original code (golden fixtures).
 
-Fixtures are files of numbers in ``tests/golden`` of a repository; those too large for it lie in ``shared/golden``
-beside it. A script ``golden.py`` beside the tests holds functions that yield a row for each value compared, and prints
-their table. The tests assert that all rows hold, and skip where a file is absent::
+A *fixture* is a file of numbers in ``tests/golden`` of a repository; those too large for it lie in ``shared/golden``
+beside it. A *row* (`ParityResult`) says how far one of our values is from the fixture's. `compare` and `relative` each
+make one.
+
+A script ``golden.py`` beside the tests has a function for each fixture that yields its rows, and prints their table::
 
     read = partial(read_tensors, __file__, "my_model")  # read("encoder")["out.y"]
+
+    def encoder_rows():
+        yield compare("output", run_my_encoder(), read("encoder")["out.y"], atol=1e-5)
+
     FIXTURES = {"encoder": encoder_rows, "decoder": decoder_rows}
 
     if __name__ == "__main__":
         print_table("Mine against the original", "Fixtures were computed by …", FIXTURES)
+
+The test file asserts that all rows hold. A test is skipped if its fixture is absent::
 
     golden = load_module(Path(__file__).with_name("golden.py"))
 
@@ -106,9 +114,14 @@ def _to_matching_tensors(name: str, *values: Any) -> tuple[Tensor, Tensor]:
 
 def _make_row(name: str, error: Tensor, tolerance: Tensor) -> ParityResult:
     error_ratio = torch.where(error == 0, error, error / tolerance)
-    # NaN would be lost in a maximum taken later
-    largest = (x.nan_to_num(torch.inf, torch.inf).max().item() if x.numel() else 0.0 for x in (error, error_ratio))
-    return ParityResult(name, *largest)
+    return ParityResult(what=name, error=_find_largest(error), share=_find_largest(error_ratio))
+
+
+def _find_largest(values: Tensor) -> float:
+    """Return the maximum, or 0 if there are no values. NaN counts as infinite, since a later ``max`` would lose it."""
+    if not values.numel():
+        return 0.0
+    return values.nan_to_num(nan=torch.inf, posinf=torch.inf).max().item()
 
 
 def rows_of(fixtures: Fixtures, name: str) -> list[ParityResult]:
@@ -206,7 +219,7 @@ def stream(name: str, shape: tuple[int, ...], scale: float, offset: float = 0.0)
     z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9
     z = (z ^ (z >> 27)) * 0x94D049BB133111EB
     z ^= z >> 31
-    values = (z >> 11).astype(np.float64) * 2.0**-52 - 1
+    values = (z >> 11).astype(np.float64) * 2.0**-52 - 1  # the upper 53 of the 64 bits, scaled to [-1, 1)
     return torch.from_numpy((values * scale + offset).astype(np.float32).reshape(shape))
 
 

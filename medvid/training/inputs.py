@@ -5,6 +5,10 @@ Training and ``medvid.clips`` call these three functions in order. None of them 
 1. `plan_model` returns the `ModelInfo`: the model's name, settings and outputs, and the format of its clips.
 2. `plan_reading` returns the `ClipPlan`: how the frames of a video become a clip.
 3. `list_epoch_items` returns the clips of one epoch, each as a case and a first frame.
+
+A *case* is one video with its labels, and a *study* is all videos of one examination. An *output* is one thing that the
+model predicts, such as a mask or the ejection fraction; ``task_of(output)`` describes its kind. ``resolved`` holds the
+settings (``resolved.config``), and the specs of the model and the loss that they name.
 """
 
 import dataclasses
@@ -22,6 +26,7 @@ from medvid.prediction.lesions.classes import find_lesion_classes
 from medvid.prediction.studies import DEFAULT_POOLING, choose_pooling, get_pooling_spec, merge_into_studies
 from medvid.prediction.videos import plan_clips
 from medvid.settings.resolved import ResolvedConfig, select_usable_outputs
+from medvid.settings.run import RunConfig
 from medvid.settings.training import TrainConfig
 from medvid.system.sharing import pause_gc
 from medvid.training.epoch import limit_clips_per_case, list_training_items
@@ -43,36 +48,46 @@ def plan_model(resolved: ResolvedConfig, data: SplitData) -> ModelInfo:
     _check_rate(info)
     if resolved.config.augment.variants and resolved.config.clip.sampling == "random":
         raise ConfigError("augment.variants needs the same clips in every epoch. Set it to 0, or clip.sampling=all.")
-    pooling = choose_pooling(resolved.config.study, data.index.cases, info.outputs)
-    pooling = _check_pooling(pooling, resolved.config.train, data)
+    pooling = _choose_training_pooling(resolved, data, info.outputs)
     # The lesion classes are detected from all cases, not only the training split, so that the folds of a
     # cross-validation agree on them.
     outputs = _mark_lesions(info.outputs, data.index.cases, resolved.config.train)
     return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
 
 
-def _check_pooling(pooling: dict[str, Any], train: TrainConfig, data: SplitData) -> dict[str, Any]:
-    """Check that the splits allow a pooling, and return the one to use during training.
+def _choose_training_pooling(
+    resolved: ResolvedConfig, data: SplitData, outputs: Sequence[OutputSpec]
+) -> dict[str, Any]:
+    """Return how the predictions for a study's videos are combined during training; empty if they are not.
 
-    Pooling combines the predictions for the videos of a study into one prediction for the study. Some kinds have
-    parameters, which are fitted on the validation cases after training. Until then, the default kind replaces them.
+    The result holds the settings ``study.…``, such as ``{"pool": "mean", "views": ("A4C",), …}``. Some kinds of
+    ``pool`` have parameters, which are fitted on the validation cases after training. Until then, the mean is used.
+
+    Raises:
+        ConfigError: the splits do not allow this pooling, or ``train.refit_probe``.
     """
+    pooling = choose_pooling(resolved.config.study, data.index.cases, outputs)
     for split, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
             raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
-    fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
-    needs_unseen_validation = train.calibrate or fits_pooling or not data.splits["test"]
-    # `train.refit_probe` refits the linear probe with the validation cases.
+
+    is_pooling_fitted = bool(pooling and get_pooling_spec(pooling["pool"]).fit)
+    _check_refit_probe(resolved.config.train, data, is_pooling_fitted)
+    if not is_pooling_fitted:
+        return pooling
+    if not data.splits["val"]:
+        raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
+    return pooling | {"pool": DEFAULT_POOLING}
+
+
+def _check_refit_probe(train: TrainConfig, data: SplitData, is_pooling_fitted: bool) -> None:
+    """Reject ``train.refit_probe``, which refits a linear probe with the validation cases, if they must stay unseen."""
+    needs_unseen_validation = train.calibrate or is_pooling_fitted or not data.splits["test"]
     if train.refit_probe and data.splits["val"] and needs_unseen_validation:
         raise ConfigError(
             "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "
             "for a fitted pooling, or because it has no test cases. Set train.refit_probe=false."
         )
-    if not fits_pooling:
-        return pooling
-    if not data.splits["val"]:
-        raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
-    return pooling | {"pool": DEFAULT_POOLING}
 
 
 def build_model_info(
@@ -92,30 +107,37 @@ def build_model_info(
             f"multiples of {spec.clip.multiple}."
         )
     registered_model = registry().find("model", config.model.name)
-    preprocess = config.preprocess
-    preprocessor = {}
-    if config.prepares_videos:
-        preprocessor["name"] = registry().find("preprocessor", preprocess.name).full_name
+    preprocessing = _describe_preprocessing(config)
     frame_rates = [float(case.fps) for case in training_cases if case.fps]
     outputs = tuple(
         standardise(output, training_cases) for output in select_usable_outputs(spec, data_outputs, config.outputs)
     )
     _check_shrinkage(config.train, outputs)
+
     loss_names = {term.name for term in resolved.loss_terms}
+    stored_clip_settings = {name: getattr(config.clip, name) for name in CLIP_FIELDS}  # frames, size, stride, …
     return ModelInfo(
         name=registered_model.full_name,
         version=registered_model.version,
         config=dataclasses.asdict(config.model.config),
         outputs=outputs,
         clip=resolved.input_spec,
-        **{name: getattr(config.clip, name) for name in CLIP_FIELDS},
+        **stored_clip_settings,
         overlap=config.clip.overlap,
-        blends_passes=any(map(has_segments, outputs)),
+        blends_passes=any(map(has_segments, outputs)),  # per-frame classes are averaged over neighbouring frames
         locates_peaks=any(_is_located_at_peak(output, loss_names) for output in outputs),
-        preprocess={**preprocessor, **dataclasses.asdict(preprocess.config)},
+        preprocess=preprocessing,
         fps=(min(frame_rates), max(frame_rates)) if frame_rates else (),
         weights=describe_weights(resolved.weights),
     )
+
+
+def _describe_preprocessing(config: RunConfig) -> dict[str, Any]:
+    """Return the settings of the preprocessor of whole videos, with its name if the run uses one."""
+    settings = dataclasses.asdict(config.preprocess.config)
+    if not config.prepares_videos:
+        return settings
+    return {"name": registry().find("preprocessor", config.preprocess.name).full_name, **settings}
 
 
 def _is_located_at_peak(output: OutputSpec, loss_names: set[str]) -> bool:
@@ -124,11 +146,16 @@ def _is_located_at_peak(output: OutputSpec, loss_names: set[str]) -> bool:
     That needs the task's own loss. With another loss, the network may have learnt to use its whole heatmap.
     """
     task = task_of(output)
-    return bool(task.located and loss_names & {task.loss, "auto"})
+    is_landmark = task.located
+    uses_task_loss = task.loss in loss_names or "auto" in loss_names
+    return is_landmark and uses_task_loss
 
 
 def _check_shrinkage(train: TrainConfig, outputs: Sequence[OutputSpec]) -> None:
-    """Check ``train.shrink`` and ``train.video_shares``, which shrink regression predictions towards the mean."""
+    """Check ``train.shrink`` and ``train.video_shares``, which shrink regression predictions towards the mean.
+
+    ``train.video_shares`` gives, for each regression target, the weight that the network's prediction keeps.
+    """
     numeric_targets = [label for output in outputs if task_of(output).numeric for label in output.classes]
     fractions = list(train.video_shares)
     if train.shrink and not numeric_targets:
@@ -165,11 +192,16 @@ def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:
 def _mark_lesions(outputs: tuple[OutputSpec, ...], cases: Sequence[Case], train: TrainConfig) -> tuple[OutputSpec, ...]:
     """Return the outputs with the lesion classes of the masks set: from ``train.lesions``, or else from the data."""
     masks = find_mask_output(outputs)
-    lesions = train.lesions
+    if train.lesions is not None:
+        lesions = train.lesions
+    elif masks:
+        lesions = find_lesion_classes(masks, cases)
+    else:
+        lesions = ()
+
     foreground_classes = masks.mask_classes[1:] if masks else ()
-    if lesions is None:
-        lesions = find_lesion_classes(masks, cases) if masks else ()
-    if unknown := [name for name in lesions if name not in foreground_classes]:
+    unknown = [name for name in lesions if name not in foreground_classes]
+    if unknown:
         raise ConfigError(
             f"train.lesions: the masks have no class {unknown[0]!r}. Choose from [{','.join(foreground_classes)}]."
         )
@@ -181,7 +213,7 @@ def _mark_lesions(outputs: tuple[OutputSpec, ...], cases: Sequence[Case], train:
 
 
 def _check_rate(info: ModelInfo) -> None:
-    """Reject ``clip.rate`` for outputs that cannot be interpolated between frames."""
+    """Reject ``clip.rate``, a lower frame rate, for outputs that cannot be interpolated between frames."""
     if not info.rate:
         return
     for output in info.outputs:
@@ -195,7 +227,7 @@ def _check_rate(info: ModelInfo) -> None:
 
 
 def _check_patch(resolved: ResolvedConfig, info: ModelInfo) -> None:
-    """Reject ``clip.patch`` if a patch could lose a label, or if the network does not support its size."""
+    """Reject ``clip.patch``, a random crop, if it could lose a label, or if the network does not support its size."""
     patch = resolved.config.clip.patch
     spec = resolved.model
     if not patch:
@@ -213,17 +245,21 @@ def _check_patch(resolved: ResolvedConfig, info: ModelInfo) -> None:
 def plan_reading(resolved: ResolvedConfig, info: ModelInfo, data: SplitData) -> tuple[ClipPlan, Preparation | None]:
     """Return how clips are made, with the input streams of model and loss, and any preprocessing of whole videos."""
     config = resolved.config
-    streams = dict.fromkeys((*info.clip.streams, *resolved.loss.streams))
-    check_fans([case for cases in data.splits.values() for case in cases], config.clip.fan_crop)
+    # Streams are inputs beside the video, such as optical flow. A fan is the sector of an ultrasound image.
+    streams = dict.fromkeys((*info.clip.streams, *resolved.loss.streams))  # unique, in order
+    all_cases = [case for cases in data.splits.values() for case in cases]
+    check_fans(all_cases, config.clip.fan_crop)
     info_with_streams = dataclasses.replace(info, clip=dataclasses.replace(info.clip, streams=tuple(streams)))
     return plan_clips(info_with_streams, config.clip, data.index.cases, config.cache)
 
 
 def limit_windows(clip: ClipConfig, train: TrainConfig) -> ClipConfig:
-    """Return the clip settings for training: with ``train.max_windows`` applied, which the model does not store."""
+    """Return the clip settings for training, in which ``train.max_windows`` caps the number of windows per video."""
     if not train.max_windows:
         return clip
-    return dataclasses.replace(clip, windows=min(train.max_windows, clip.windows or train.max_windows))
+    is_unlimited = clip.windows == 0
+    windows = train.max_windows if is_unlimited else min(train.max_windows, clip.windows)
+    return dataclasses.replace(clip, windows=windows)
 
 
 @pause_gc()

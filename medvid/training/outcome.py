@@ -10,8 +10,11 @@
             with end_if_interrupted(...):
                 ...                     # post-training fits, scoring and the report
 
-``session.stop`` handles Ctrl-C and SIGTERM. If the run does not react to one in time, it calls its ``rescue`` function
-before the process exits. The two inner context managers each set that function.
+``session.stop`` handles Ctrl-C and SIGTERM. If the run does not react to one in time, ``session.stop`` calls the
+function ``session.stop.rescue``, and the process exits. The two inner context managers each set that function.
+
+The *record* is the JSON file of a run's facts and results, which ``run.update(…)`` writes. ``run.main`` is true in the
+one process that writes files. *Observers* are the plugins that follow a run, such as experiment trackers.
 """
 
 import contextlib
@@ -51,6 +54,7 @@ from medvid_core.errors import (
 )
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.processes import Accelerator
 from medvid_core.training.trainer import Trainer
 
 
@@ -62,15 +66,20 @@ def reserve_run(
     resume: Path | None,
     expect_processes: int | None,
 ) -> Iterator[RunSetup]:
-    """Initialise the process group, lock the run's folder, and yield the `RunSetup` of a new or resumed run."""
+    """Initialise the process group, lock the run's folder, and yield the `RunSetup` of a new or resumed run.
+
+    Args:
+        resolved: the settings.
+        plan_and_weights: names the file of the initial weights, if any, and the importer that reads it.
+        out: the folder of a new run; None to make one under ``runs/``.
+        resume: the folder of the run to resume; None for a new run.
+        expect_processes: the number of processes that must be running; None for any.
+    """
     resolved = dataclasses.replace(resolved, weights_file=plan_and_weights.weights)
     check_launcher(resolved.settings, resolved.origins.__getitem__)
     with unfreeze_gc_afterwards(), open_console("train"):
         accelerator = devices.create_accelerator(resolved.config.train.precision)
-        requested_directory = resume or out or make_run_folder_name(resolved.model.name, resolved.dataset.name)
-        with reserve_folder(
-            accelerator, requested_directory, new=not (resume or out), check=None if resume else require_no_run
-        ) as directory:
+        with _reserve_run_folder(accelerator, resolved, out, resume) as directory:
             devices.check_processes(accelerator.num_processes, expect_processes)
             if resolved.config.evaluate.map:
                 raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
@@ -90,6 +99,17 @@ def reserve_run(
             )
 
 
+def _reserve_run_folder(
+    accelerator: Accelerator, resolved: ResolvedConfig, out: Path | None, resume: Path | None
+) -> contextlib.AbstractContextManager[Path]:
+    if resume:
+        return reserve_folder(accelerator, resume)
+    if out:
+        return reserve_folder(accelerator, out, check=require_no_run)
+    default_folder = make_run_folder_name(resolved.model.name, resolved.dataset.name)
+    return reserve_folder(accelerator, default_folder, new=True, check=require_no_run)
+
+
 @contextlib.contextmanager
 def supervise(session: Session, trainer: Trainer) -> Iterator[None]:
     """Write the log file, handle stop signals, and report how the block ends to the record and the observers.
@@ -100,13 +120,14 @@ def supervise(session: Session, trainer: Trainer) -> Iterator[None]:
     run = session.run
     with open_console("train") as printer:
         if not printer.makes_several_runs:  # a command with several runs, such as `cv`, is resumed by repeating it
-            ExitReport.advice = run.stored.how_to_resume
+            ExitReport.advice = run.stored.how_to_resume  # global: added to the message if the program fails
     log = keep_log(run.directory) if run.main else contextlib.nullcontext()
     try:
         with log, _record_outcome(session, trainer), session.stop:
             yield
     except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
-        if not (explanation := _explain_system_error(error, run.directory)):
+        explanation = _explain_system_error(error, run.directory)
+        if not explanation:
             raise
         raise ResumableError(f"{explanation} Then resume: {run.stored.resume_hint}") from error
 
@@ -153,18 +174,7 @@ def _explain_system_error(error: Exception, directory: Path) -> str:
 def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
     """Notify the observers that the run has started. After the block, record its status and notify them again."""
     run = session.run
-    weights = session.composed.weights_file
-    if run.main and not session.is_resumed:  # record from which earlier runs the weights or the labels descend
-        lineage = Lineage.from_run_inputs(weights, session.config.data_root)
-        if weights is not None or lineage.ancestors:
-            lineage.write(run.stored, with_sketches=True)
-    if weights is not None:
-        run.update(begun_from=describe_weights_file(weights, session.weights_source))
-        # Save step 0, so that a run which is killed before its first checkpoint resumes from the initial weights.
-        trainer.save()
-    cases = [case for split_cases in session.data.splits.values() for case in split_cases]
-    show_start(run, cases, session.config.clip)
-    trainer.observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
+    _record_start(session, trainer)
     status = "failed"
     try:
         yield
@@ -183,6 +193,24 @@ def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
         if run.main:
             trainer.observers.notify("medvid_run_ended", run=run, status=status)
     session.accelerator.wait_for_everyone()  # every process may go on to read the record
+
+
+def _record_start(session: Session, trainer: Trainer) -> None:
+    """Record what the run starts from, write a preview of its crops, and notify the observers."""
+    run = session.run
+    initial_weights = session.composed.weights_file
+    if run.main and not session.is_resumed:  # record from which earlier runs the weights or the labels descend
+        lineage = Lineage.from_run_inputs(initial_weights, session.config.data_root)
+        if initial_weights is not None or lineage.ancestors:
+            lineage.write(run.stored, with_sketches=True)  # thumbnails, by which copies of videos are recognised
+    if initial_weights is not None:
+        run.update(begun_from=describe_weights_file(initial_weights, session.weights_source))
+        # Save step 0, so that a run which is killed before its first checkpoint resumes from the initial weights.
+        trainer.save()
+
+    cases = [case for split_cases in session.data.splits.values() for case in split_cases]
+    show_start(run, cases, session.config.clip)
+    trainer.observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
 
 
 def _format_stop_message(trainer: Trainer) -> str:

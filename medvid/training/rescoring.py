@@ -3,8 +3,19 @@
 The model file is scored as it is: no checkpoint is selected, and no post-training fit is repeated. The run's scores are
 replaced only once all cases have new ones, and its status stays "done" throughout.
 
-`score_again` opens the run as if to resume it, scores it with the record held only in memory, and then writes all
-files. The record keeps, under `VALIDATED_WITH`, the settings with which the original validation chose the weights.
+The *record* is the dict of facts and results that a run stores as JSON. ``run.update(…)`` changes it, and also writes
+it if ``run.main`` is true. A `Session` holds the run's network, data, scorer and settings (``session.composed``).
+
+`score_again` takes these steps:
+
+1. `_open_session` opens the run as if to resume it, with writing turned off, and updates the record in memory.
+2. `_update_overlap_and_alarms` adapts the loaded model to the new settings and metrics.
+3. `evaluate` scores the cases.
+4. `_replace_results` turns writing on, and writes all files.
+
+The record keeps, under `VALIDATED_WITH`, the settings with which the original validation chose the weights::
+
+    {"evaluate.at": …, "evaluate.prompt": "none", "clip.overlap": 0, "metric": "dice"}
 """
 
 import shutil
@@ -12,6 +23,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+from torch import nn
 
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.finished import read_settings
@@ -60,13 +73,12 @@ def score_again(directory: Path, resolved: ResolvedConfig, expect_processes: int
     Raises:
         MedvidError: the data or the model cannot be used. StoppedError: the user, or a scheduler, has stopped it.
     """
+    no_initial_weights = PlanAndWeights()
+    reservation = reserve_run(
+        resolved, no_initial_weights, out=None, resume=directory, expect_processes=expect_processes
+    )
     try:
-        with (
-            reserve_run(
-                resolved, PlanAndWeights(), out=None, resume=directory, expect_processes=expect_processes
-            ) as setup,
-            shrink_checkpoints_when_done(setup),
-        ):
+        with reservation as setup, shrink_checkpoints_when_done(setup):
             _score_and_write(setup)
     except KeyboardInterrupt as error:
         raise StoppedError(f"Stopped while {directory} was scored again.") from error
@@ -77,6 +89,7 @@ def _score_and_write(setup: RunSetup) -> None:
     stored_alarms = setup.resume_state.alarm_thresholds if setup.resume_state else {}
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
+        # Show the progress, and stop at once on Ctrl-C or SIGTERM.
         with session.progress, session.stop, session.stop.interruptible(True):
             _update_overlap_and_alarms(session, stored_alarms)
             cases = choose_scored_cases(session)
@@ -90,16 +103,21 @@ def _open_session(setup: RunSetup) -> Session:
     unprepared_cohort = load_cohort(setup)
     cohort = prepare_cohort(setup, unprepared_cohort)
     learner = build_learner(setup, cohort)
-    train = setup.resolved.config.train
-    network = load_model(setup.run.stored.model_file).to(setup.accelerator.device)
-    freeze(network, setup.resolved.model, train.trainable)  # the untrained baseline shares the frozen parts
-    choose_backends(network, setup.accelerator.device, train.precision)
-    session = assemble_session(setup, cohort, replace(learner, network=network))
+    session = assemble_session(setup, cohort, replace(learner, network=_load_trained_network(setup)))
     _restore_progress(session)
     _record_scoring(session)
     for change in cohort.change_notes:
         session.note(change)
     return session
+
+
+def _load_trained_network(setup: RunSetup) -> nn.Module:
+    train = setup.resolved.config.train
+    network = load_model(setup.run.stored.model_file).to(setup.accelerator.device)
+    # The evaluation may compare it with an untrained network, which shares its frozen parts.
+    freeze(network, setup.resolved.model, train.trainable)
+    choose_backends(network, setup.accelerator.device, train.precision)
+    return network
 
 
 def _restore_progress(session: Session) -> None:
@@ -112,6 +130,7 @@ def _restore_progress(session: Session) -> None:
     state.step = max((line["step"] for line in session.run.stored.log), default=state.best_step)
     state.seconds = record.get("seconds") or 0.0
     train_ids = {case.case_id for case in session.data.splits["train"]}
+    # The *damaged* cases are those that could not be read.
     state.damaged = {case_id: reason for case_id, reason in session.run.damaged.items() if case_id in train_ids}
 
 
@@ -120,25 +139,39 @@ def _record_scoring(session: Session) -> None:
     run = session.run
     record = run.record
     earlier_settings = read_settings(run.directory)
-    validated_with = {key: earlier_settings[key] for key in VALIDATION_KEYS}
-    validated_with["metric"] = read_validation_metric(record)
-    # If the run was scored again before, its settings file no longer has the original values, but the record does.
-    validated_with |= record.get(VALIDATED_WITH, {})
+    validated_with = _read_validation_settings(record, earlier_settings)
+
+    # Remove what the previous scoring has left in the record.
     outdated_notes = {_describe_other_validation(validated_with, earlier_settings), *record.pop("scoring_notes", ())}
-    origins = {key: str(session.composed.origins[key]) for key in list_changed_scoring(run.stored, session.composed)}
     for key in _OPTIONAL_RESULTS:
         record.pop(key, None)
+
+    # The *origin* of a setting says where its value came from, such as the command line.
+    changed_keys = list_changed_scoring(run.stored, session.composed)
+    changed_origins = {key: str(session.composed.origins[key]) for key in changed_keys}
     run.update(
         metrics=describe_metrics(session),
         dataset=describe_dataset(session),
-        origins=record.get("origins", {}) | origins,
+        origins=record.get("origins", {}) | changed_origins,
         notes=[note for note in record.get("notes", ()) if note not in outdated_notes],
         **{VALIDATED_WITH: validated_with},
     )
-    update_metric_fingerprints(session)
-    record_scoring_of_method(session)
-    if session.data.splits["val"] and (note := _describe_other_validation(validated_with, session.composed.settings)):
-        session.note(note)
+    update_metric_fingerprints(session)  # the hashes of the user's own metrics
+    record_scoring_of_method(session)  # how the scoring differs from the paper that the run follows
+
+    if session.data.splits["val"]:
+        note = _describe_other_validation(validated_with, session.composed.settings)
+        if note:
+            session.note(note)
+
+
+def _read_validation_settings(record: dict[str, Any], stored_settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings and the metric with which validation chose the weights."""
+    validated_with = {key: stored_settings[key] for key in VALIDATION_KEYS}
+    validated_with["metric"] = read_validation_metric(record)
+    # If the run was scored again before, its settings file no longer has the original values, but the record does.
+    validated_with |= record.get(VALIDATED_WITH, {})
+    return validated_with
 
 
 def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapping[str, Any]) -> str:
@@ -152,8 +185,9 @@ def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapp
 def _update_overlap_and_alarms(session: Session, stored_alarms: Mapping[str, Mapping[str, float]]) -> None:
     """Store the new window overlap in the model, and add alarm thresholds for metrics that have none yet.
 
-    Such a metric would otherwise choose its thresholds on the test cases. ``stored_alarms`` are the thresholds with
-    which the run was last scored, for a model file that holds none.
+    An anomaly detector raises an alarm above a threshold; these are kept as output → name → threshold. A metric without
+    one would choose it on the test cases. ``stored_alarms`` are the thresholds with which the run was last scored, for
+    a model file that holds none.
     """
     info = get_model_info(session.network)
     alarms = info.alarms or stored_alarms
@@ -174,10 +208,7 @@ def _replace_results(session: Session, results: FinalScores, cache: OutputCache)
     is_main = session.accelerator.is_main_process
     run = session.run
     run.main = is_main  # `_open_session` had turned writing off
-    stored_record = run.stored.training_record
-    # `evaluate` has replaced the peak memory by that of this scoring. Restore that of the training.
-    training_entries = {key: stored_record[key] for key in ("peak_memory_mib",) if key in stored_record}
-    run.update(**training_entries, **{IS_SCORING: True})
+    run.update(**_read_training_peak_memory(run.stored), **{IS_SCORING: True})
     truncate_log(run, session.state.step)
     run.log(kind="result", split=session.reported_split, step=session.state.step, **results.summary)
     if is_main:
@@ -188,3 +219,9 @@ def _replace_results(session: Session, results: FinalScores, cache: OutputCache)
     del run.record[IS_SCORING]
     run.update()  # writes the record, now without the mark
     session.accelerator.wait_for_everyone()  # every process may go on to read the record
+
+
+def _read_training_peak_memory(stored: StoredRun) -> dict[str, Any]:
+    """Return the stored record's entry for the peak memory, if any. `evaluate` has overwritten the one in memory."""
+    record = stored.training_record
+    return {"peak_memory_mib": record["peak_memory_mib"]} if "peak_memory_mib" in record else {}

@@ -3,6 +3,9 @@
 All random choices are pure functions of (seed, epoch, position). The order is therefore the same for any number of
 workers and processes, and a resumed run needs only its step number.
 
+A *case* is one video with its labels. Its *annotated* frames have a mask or points; *frame targets* are other labels of
+single frames, such as a surgical step.
+
 A *window* is the set of a clip's frames: ``clip.frames`` frames that are ``clip.stride`` apart. A *phase* is one of
 the ``clip.stride`` interleaved sequences into which a stride divides a video, such as the even and the odd frames.
 
@@ -151,12 +154,14 @@ def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
     If it repeated the end frame instead, a network could learn to copy that frame's prediction from its neighbours.
     In a video of 4 frames, the window of 5 frames that starts at 2 is 2, 3, 2, 1, 0.
     """
-    first, phase = divmod(start, clip.stride)  # `first` and `last` count the frames of this phase
-    last = (num_frames - 1 - phase) // clip.stride
-    positions = first + np.arange(clip.frames)
-    period = max(1, 2 * last)
-    reflected = last - abs(positions % period - last)  # a triangle wave: 0, 1, …, last, …, 1, 0, 1, …
-    return phase + clip.stride * reflected
+    # Count only the frames of the window's phase: its n-th frame is frame `phase + clip.stride * n` of the video.
+    start_in_phase, phase = divmod(start, clip.stride)
+    last_in_phase = (num_frames - 1 - phase) // clip.stride
+    unreflected = start_in_phase + np.arange(clip.frames)
+    # Going to the last frame and back takes one period. Within it, the last frame lies in the middle.
+    period = max(1, 2 * last_in_phase)
+    distance_from_last = abs(unreflected % period - last_in_phase)
+    return phase + clip.stride * (last_in_phase - distance_from_last)
 
 
 # -- All windows of a video, for inference -----------------------------------------------------------------------------
@@ -173,10 +178,14 @@ def list_covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) ->
     starts = set()
     for phase in range(min(clip.stride, num_frames)):
         phase_length = len(range(phase, num_frames, clip.stride))
-        last_start = max(0, phase_length - clip.frames)
-        starts_in_phase = (*range(0, last_start, clip.frames - overlap), last_start)
-        starts |= {phase + clip.stride * start for start in starts_in_phase}
+        starts |= {phase + clip.stride * start for start in _list_starts_in_phase(phase_length, clip, overlap)}
     return sorted(starts)
+
+
+def _list_starts_in_phase(phase_length: int, clip: ClipConfig, overlap: int) -> list[int]:
+    """Return the starts of the windows that cover one phase, counted in the frames of that phase."""
+    last_start = max(0, phase_length - clip.frames)
+    return [*range(0, last_start, clip.frames - overlap), last_start]
 
 
 def list_spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
@@ -186,9 +195,9 @@ def list_spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> l
     lies in the middle.
     """
     phase_length = len(range(0, num_frames, clip.stride))
-    last_start = max(0, phase_length - clip.frames)
-    num_covering_windows = len(range(0, last_start, clip.frames - overlap)) + 1
-    num_windows = min(clip.windows, num_covering_windows)
+    covering_starts = _list_starts_in_phase(phase_length, clip, overlap)
+    last_start = covering_starts[-1]
+    num_windows = min(clip.windows, len(covering_starts))
     if num_windows == 1:
         return [clip.stride * (last_start // 2)]
     return [clip.stride * (last_start * index // (num_windows - 1)) for index in range(num_windows)]
@@ -209,7 +218,7 @@ def list_centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
 
 def count_steps_per_epoch(num_items: int, batch_size: int) -> int:
     """Return the number of optimiser steps in an epoch; the last batch is filled from the epoch's beginning."""
-    return -(-num_items // batch_size)
+    return -(-num_items // batch_size)  # rounds up
 
 
 def shuffle_epoch(seed: int, epoch: int, num_items: int, batch_size: int) -> Integers:
@@ -228,7 +237,12 @@ class RankBatchSampler:
     """The batch sampler of one process. It yields the keys of each micro-batch, up to the end of training.
 
     Each optimiser step's batch is divided equally among the processes, and each process divides its portion into
-    ``accumulate`` micro-batches.
+    ``accumulate`` micro-batches. Think of an epoch as a table of `ClipItem` indices, with a row for each step and a
+    column for each clip of its batch. With a batch of 8 clips, 2 processes and ``accumulate=2``::
+
+        column         0 1 | 2 3 | 4 5 | 6 7
+        process         0  |  0  |  1  |  1
+        micro-batch     0  |  1  |  0  |  1
 
     Attributes:
         seed: the seed of the shuffling.
@@ -241,7 +255,7 @@ class RankBatchSampler:
         last_step: the step before which to stop, which is the run's total number of steps.
         choose_items: for an epoch that uses only a subset of the data set's clips, maps ``(seed, epoch)`` to the
             indices of that subset, [items]; None if every epoch uses all clips.
-        choose_clips: see `TrainingMethod.choose_clips`; None if no clips are replaced.
+        choose_clips: maps a step to the clips that replace those of some columns, by column; None if none is replaced.
         overlap: how many of the step's following clips each micro-batch also holds. It is 1 if batch normalisation
             would otherwise get a single clip: the micro-batches of the clips a, b, c become (a, b), (b, c), (c, a).
             Every clip then counts twice, so the mean of the loss remains that of the batch.
@@ -278,7 +292,6 @@ class RankBatchSampler:
     def __iter__(self) -> Iterator[list[ClipKey]]:
         epoch_steps = count_steps_per_epoch(self.items, self.batch_size)
         micro_batch_columns = self._list_micro_batch_columns()
-        # An epoch is a table with a row for each step, and a column for each clip of the step's batch.
         for step in range(self.first_step, self.last_step):
             epoch, row = divmod(step, epoch_steps)
             if row == 0 or step == self.first_step:

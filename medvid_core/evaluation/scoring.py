@@ -8,7 +8,12 @@ Validation during training and the final evaluation both take these steps:
 3. `summarise` reduces the rows to a single value for each metric.
 
 Masks are scored by a `Metric`, while the video is still being predicted. All other outputs are small enough to be kept
-whole, as a `ScoredCase`, and are scored by a `CaseMetric`.
+whole, as a `ScoredCase`, and are scored by a `CaseMetric`. A row of a segmentation looks like this::
+
+    {"case_id": "p01_a4c", "group_id": "p01", "frames": 50, "scored_frames": 2, "dice": 0.91}
+
+A *case* is one video with its labels, and ``group_id`` is its patient. ``scored_frames`` counts the frames that have a
+ground truth. If it is 0, the row is left out of the summary. K is the number of mask classes.
 """
 
 import math
@@ -149,7 +154,7 @@ class BaseScorer:
         return [metric for metric in self.metrics if isinstance(metric, Metric)]
 
     def _add_mask_scores(self, row: CaseRow, total: MaskScores) -> None:
-        """Reduce the values of a case's frames to its columns. Each metric gets those that begin with its name."""
+        """Reduce the values of a case's frames to its columns. The metric ``dice`` gets ``dice`` and ``dice/…``."""
         row["scored_frames"] = total.frames
         row.pixels = total.pixels
         row.frames_per_class = total.frames_per_class
@@ -203,11 +208,11 @@ def score_cases(
     scorer = scorer.prepare_for(model)
     rank = accelerator.process_index if accelerator else 0
     num_processes = accelerator.num_processes if accelerator else 1
-    process_group = create_waiting_group(num_processes)
+    process_group = create_waiting_group(num_processes)  # in which the fast processes wait for the slow ones
 
     cache = {} if cache is None else cache
-    cached_rows = dict(cache)
-    remaining_cases = [case for case in cases if case.case_id not in cached_rows]
+    earlier_rows = dict(cache)
+    remaining_cases = [case for case in cases if case.case_id not in earlier_rows]
     local_cases = remaining_cases[rank::num_processes]
     with scorer.schedule(model, local_cases) as row_getters:
         for case, get_row in zip(track(local_cases), row_getters, strict=True):
@@ -215,7 +220,7 @@ def score_cases(
     model.train(was_training)
 
     local_rows = {case.case_id: cache[case.case_id] for case in local_cases}
-    rows_by_id = cached_rows | gather_results(local_rows, num_processes, process_group)
+    rows_by_id = earlier_rows | gather_results(local_rows, num_processes, process_group)
     rows = [rows_by_id[case.case_id] for case in cases]
     _add_cross_case_values(rows, cases, scorer.metrics)
     _require_scored_frames(rows, scorer)
@@ -241,17 +246,24 @@ def _require_scored_frames(rows: Sequence[CaseRow], scorer: BaseScorer) -> None:
 def _add_cross_case_values(
     rows: Sequence[CaseRow], cases: Sequence[Case], metrics: Sequence[Metric | CaseMetric]
 ) -> None:
-    """Let the metrics add values that depend on all cases, then remove the arrays they kept for this from the rows.
-
-    Arrays that hold a value for each threshold move to `CaseRow.curves`. They are needed again if these cases are
-    pooled with others, as in cross-validation, since the best threshold may then differ.
-    """
+    """Let each mask metric add to the rows, in place, the values that depend on all cases."""
     for metric in metrics:
         if isinstance(metric, Metric):
             metric.across(rows, cases)
     for row in rows:
-        arrays = {name: row.pop(name) for name, value in list(row.items()) if isinstance(value, np.ndarray)}
-        row.curves = {name: value for name, value in arrays.items() if name.endswith(Metric.CURVE)}
+        _remove_array_columns(row)
+
+
+def _remove_array_columns(row: CaseRow) -> None:
+    """Remove the arrays that metrics have kept in a row for `Metric.across`, since they do not fit into a table.
+
+    Arrays that hold a value for each threshold move to `CaseRow.curves`. They are needed again if the case is pooled
+    with others, as in cross-validation, since the best threshold may then differ.
+    """
+    array_names = [name for name, value in row.items() if isinstance(value, np.ndarray)]
+    row.curves = {name: row[name] for name in array_names if name.endswith(Metric.CURVE)}
+    for name in array_names:
+        del row[name]
 
 
 def summarise(rows: Sequence[CaseRow], metrics: Sequence[Metric | CaseMetric]) -> dict[str, float]:
@@ -263,7 +275,10 @@ def summarise(rows: Sequence[CaseRow], metrics: Sequence[Metric | CaseMetric]) -
     scored_cases = [row.scored for row in scored_rows if row.scored is not None]
     summary: dict[str, float] = {}
     for metric in metrics:
-        summary |= metric.summarise(metric_rows) if isinstance(metric, Metric) else metric.summarise(scored_cases)
+        if isinstance(metric, Metric):
+            summary |= metric.summarise(metric_rows)
+        else:
+            summary |= metric.summarise(scored_cases)
         # With several outputs, a metric has a value for each. Add their mean, by which a checkpoint can be selected.
         if isinstance(metric, CaseMetric) and len(metric.outputs) > 1:
             per_output = [summary.get(f"{metric.name}/{output.name}", math.nan) for output in metric.outputs]

@@ -6,10 +6,14 @@ A `Source` declares the meaning of the values in one of two ways:
     nonzero=True           0 → class 0, and any other value → class 1
 
 `value_mapping` does that mapping. A binary mask may first need repair, if smoothing has left greys between its two
-values, 0 and *white*; `grey_edges` does that. Transparent pixels count as black.
+values, 0 and *white*; `grey_edges` does that. Transparent pixels count as black. Pixels with the value
+``source.ignore`` are unlabelled; it is -1 if there is no such value.
 
 Errors suggest settings only if the values came from the settings ``dataset.mask_…`` (`Source.configured`), and not
 from the code of a data set.
+
+Two more steps serve the readers of mask files: `reduce_to_grey` drops redundant colour channels, and
+`fit_mask_to_frame` checks or changes a mask's size.
 """
 
 import functools
@@ -58,15 +62,20 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
             remedy = "Its data set must declare them"
         raise DataError(f"No mask values are declared for {name}. {remedy}.")
 
-    white = _choose_white_value(raw, source)
-    is_binary = white >= MIN_WHITE
-    has_ignore_value = source.ignore >= 0  # binarising would destroy that value
-    if raw.dtype == np.bool_:
-        raw = raw * np.uint16(white or 255)
-    elif is_binary and not has_ignore_value:
-        raw = grey_edges.binarise_grey_edges(raw, white, merge_classes=source.nonzero)
+    return _map_to_classes(_repair_binary_mask(raw, source), source, name)
 
-    return _map_to_classes(raw, source, name)
+
+def _repair_binary_mask(raw: Array, source: Source) -> Array:
+    """Give a black-and-white mask exactly the values 0 and white. Return any other mask unchanged."""
+    white = _choose_white_value(raw, source)
+    if raw.dtype == np.bool_:
+        repaired: Array = raw * np.uint16(white or 255)
+        return repaired
+    if white < MIN_WHITE:  # the values are class indices, or there are more than two classes
+        return raw
+    if source.ignore >= 0:  # binarising would destroy the value of unlabelled pixels
+        return raw
+    return grey_edges.binarise_grey_edges(raw, white, merge_classes=source.nonzero)
 
 
 def _choose_white_value(raw: Array, source: Source) -> int:
@@ -88,6 +97,7 @@ def _map_to_classes(raw: Array, source: Source, name: str) -> Array:
     classes = value_mapping.map_by_comparison(raw, source)
     if classes is not None:
         return classes
+    # There are many classes, or a value belongs to none. A lookup table handles both.
     raw = value_mapping.clip_to_table(raw)
     classes = value_mapping.map_by_table(raw, source)
     if not source.nonzero and classes.max(initial=0) == value_mapping.NO_CLASS:
@@ -142,6 +152,7 @@ def _advise_on_unknown_values(values: Array, fills_areas: Array, source: Source)
         return "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
     if not source.configured:
         return "Correct the mask, or the values that its data set allows"
+    # With 2 declared classes, the unknown values [1, 2] or [2, 3] suggest a mask that numbers more classes from 0.
     look_like_class_indices = values.min() <= len(source.values) <= values.max()
     if look_like_class_indices:
         return "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
@@ -159,7 +170,9 @@ def fit_mask_to_frame(mask: Array, size: tuple[int, int] | None, source: Source,
     """
     if size is None or mask.shape == size:
         return mask
-    sizes = f"is {mask.shape[1]}x{mask.shape[0]} pixels while frame {frame} of its video is {size[1]}x{size[0]}"
+    frame_height, frame_width = size
+    mask_size = f"{mask.shape[1]}x{mask.shape[0]}"
+    sizes = f"is {mask_size} pixels while frame {frame} of its video is {frame_width}x{frame_height}"
     if _is_rotated(mask.shape, size):
         if any(path.lower().endswith((".nii", ".nii.gz")) for path in source.paths):
             raise DataError(
@@ -175,7 +188,7 @@ def fit_mask_to_frame(mask: Array, size: tuple[int, int] | None, source: Source,
         setting = "If both show the same field of view, set dataset.mask_resize=true; otherwise export"
         remedy = setting if source.configured else "Export"
         raise DataError(f"The mask {name} {sizes}. {remedy} the masks at the size of the frames.")
-    return np.asarray(Image.fromarray(mask).resize((size[1], size[0]), Image.Resampling.NEAREST))
+    return np.asarray(Image.fromarray(mask).resize((frame_width, frame_height), Image.Resampling.NEAREST))
 
 
 def _is_rotated(mask_size: tuple[int, ...], frame_size: tuple[int, int]) -> bool:
