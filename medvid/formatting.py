@@ -107,7 +107,19 @@ def format_with_interval(value: float, low: float, high: float) -> str:
 
 
 def metric_name(name: str) -> str:
-    """Return a metric's readable name: ``dice`` → ``Dice``; ``dice/lv`` → ``Dice, lv``."""
+    """Return a metric's readable name. The examples are in the order of the rules.
+
+    | key | name |
+    | --- | --- |
+    | ``ejection-fraction/edv`` | EDV error |
+    | ``atrial-volume/rmse`` | Atrial volume, RMSE |
+    | ``ece/slope`` | Calibration slope |
+    | ``auroc-below/40`` | AUROC, true value below 40 |
+    | ``mae-low/below-40`` | MAE, true value below 40 |
+    | ``segmental-f1/50`` | Segmental F1, 50 % overlap |
+    | ``dice-ed`` | Dice at end diastole |
+    | ``dice/lv`` | Dice, lv |
+    """
     metric, _, submetric = name.partition("/")
     if metric in _EJECTION_FRACTION_FORMULAS:
         return _name_ejection_fraction(_EJECTION_FRACTION_FORMULAS[metric], submetric.split("/") if submetric else [])

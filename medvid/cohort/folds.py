@@ -8,10 +8,13 @@ The file lists case ids, and no training cases::
 
 Here, fold 0 trains on e and f, fold 1 on b and c, and neither uses g. nnU-Net's ``splits_final.json``, a list of
 ``{"train": […], "val": […]}``, is read too. Its ``val`` cases are the ones that are scored, so they become test cases.
+
+A *case* is a video with its labels. Cases of one *group*, usually a patient, always stay in the same split.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Any
@@ -19,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from medvid.cohort.contents import CaseContent
+from medvid.cohort.folds_file import read_folds_file
 from medvid.cohort.model_labels import scores_manual_masks_only
 from medvid.cohort.patient_groups import separate_patients
 from medvid.cohort.patient_pool import PatientPool, list_contents, order_cases
@@ -28,8 +32,7 @@ from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
 from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, raise_if_unavailable
-from medvid_core.io.json import parse_json
+from medvid_core.errors import ConfigError, DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 
 
@@ -38,12 +41,13 @@ class Folds:
     """The test and validation cases of each fold. A fold trains on all other cases that are not held out.
 
     Attributes:
-        test: the test case ids of each fold. Every case is in exactly one of them, or in one of the lists below.
+        test: the test case ids of each fold. Every case is in exactly one of them, or else in ``held_out``,
+            ``left_out`` or ``training_only``.
         val: the validation case ids of each fold, by which it selects its checkpoint.
         held_out: ids of the cases that no fold uses: the data set's predefined test split.
         left_out: ids of the cases that could not be used when the folds were made.
         made_with: the settings that produced the folds; empty if they were written by hand.
-        imbalance: see `compute_imbalance`; NaN if unknown.
+        imbalance: how much the folds differ in their labels, 0 if not at all (`compute_imbalance`); NaN if unknown.
         training_only: ids of the cases that every fold trains on and none tests, because they have no manual mask or
             the initial weights were trained on their patients.
         lacks_validation: whether the file lists no validation cases, so that `sample_validation` must choose them.
@@ -60,7 +64,7 @@ class Folds:
 
     @property
     def unused(self) -> frozenset[str]:
-        """The ids in ``left_out`` that are still in no fold: another model could use them, but does not."""
+        """The ids in ``left_out`` that no other list has. They are ignored, even by a model that could use them."""
         return frozenset(self.left_out).difference(*self.test, self.held_out, self.training_only)
 
     def to_dict(self) -> dict[str, Any]:
@@ -81,10 +85,12 @@ class Folds:
 
         For ``fold=None``, the training split has the cases of all folds, and the test split has the held-out cases.
         """
-        val = set() if fold is None else set(self.val[fold])
-        test = self.held_out if fold is None else self.test[fold]
-        excluded = {*val, *test, *self.held_out}
-        return {"train": set(self.training_only).union(*self.test) - excluded, "val": val, "test": set(test)}
+        all_ids = set(self.training_only).union(*self.test) - set(self.held_out)
+        if fold is None:
+            return {"train": all_ids, "val": set(), "test": set(self.held_out)}
+        val = set(self.val[fold])
+        test = set(self.test[fold])
+        return {"train": all_ids - val - test, "val": val, "test": test}
 
     def get_splits(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
         """Return the cases of each split of a fold (see `get_split_ids`), in the order of ``cases``."""
@@ -101,31 +107,10 @@ class Folds:
         Raises:
             DataError: the file is missing, is not JSON, or lacks the lists of case ids of a fold.
         """
-        try:
-            data = parse_json(path.read_bytes())
-        except FileNotFoundError as error:
-            raise DataError(f"There is no file of folds {path}.") from error
-        except (OSError, ValueError) as error:
-            raise_if_unavailable(error, str(path))
-            raise DataError(
-                f"{path} cannot be read as JSON: {error}. Correct it, or have new folds made (medvid-run cv)."
-            ) from error
-        is_nnunet_format = isinstance(data, list)
-        if is_nnunet_format:
-            data = _convert_nnunet_folds(data, path)
-        _check_file_structure(data, path)
+        data, is_from_nnunet = read_folds_file(path)
         folds = data["folds"]
         pseudonymised_ids = {case.case_id for case in cases if is_pseudonym(case.case_id)}
-
-        def resolve_ids(names: Sequence[str]) -> tuple[str, ...]:
-            """Replace each original id by its pseudonym, if that is how the case is called in the data."""
-            ids = []
-            for name in names:
-                may_be_original = pseudonymised_ids and name not in pseudonymised_ids
-                candidate = pseudonymise_id(name) if may_be_original else name
-                ids.append(candidate if candidate in pseudonymised_ids else name)
-            return tuple(ids)
-
+        resolve_ids = partial(_match_pseudonyms, pseudonymised_ids=pseudonymised_ids)
         parsed = Folds(
             test=tuple(resolve_ids(fold["test"]) for fold in folds),
             val=tuple(resolve_ids(fold["val"]) for fold in folds),
@@ -135,7 +120,7 @@ class Folds:
             imbalance=float(data.get("imbalance", "nan")),
             training_only=resolve_ids(data.get("training_only", [])),
         )
-        if not is_nnunet_format:
+        if not is_from_nnunet:
             return parsed
         listed_ids = set(parsed.training_only).union(*parsed.test)
         unlisted_ids = tuple(case.case_id for case in cases if case.case_id not in listed_ids)
@@ -161,8 +146,9 @@ class Folds:
         if not self.lacks_validation:
             return self
         if scores_manual_masks_only(cases, model_labelled):
-            cases = list(compress(cases, ~PatientPool.find_training_only(cases, config)))
-        ordered = [cases[index] for index in order_cases(cases)]
+            has_only_model_masks = PatientPool.find_training_only(cases, config)
+            cases = list(compress(cases, ~has_only_model_masks))
+        ordered = [cases[index] for index in order_cases(cases)]  # so that the given order does not change the sample
         pool = PatientPool.from_cases(ordered, outputs, list_contents(ordered, outputs, contents), config)
         ids = np.array([case.case_id for case in ordered])
         scored_by_fold = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
@@ -180,29 +166,48 @@ class Folds:
         """
         unused = self.unused
         known_ids = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
-        list_title_by_id: dict[str, str] = {}
-        id_lists = [(f"the test split of fold {fold_index}", names) for fold_index, names in enumerate(self.test)]
-        id_lists += [("held_out", self.held_out), ("training_only", self.training_only)]
-        for location, names in id_lists:
-            for name in names:
-                _check_known(name, known_ids, location, file_name)
-                if name in list_title_by_id:
-                    raise DataError(
-                        f"{file_name}: case {name!r} is in {list_title_by_id[name]} and in {location}. "
-                        "Leave it in one of them."
-                    )
-                list_title_by_id[name] = location
-        if missing := [name for name in known_ids if name not in list_title_by_id]:
-            raise DataError(
-                f"{file_name}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the "
-                "test split of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
-            )
+        self._check_listed_once(known_ids, file_name)
         for fold_index, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
             if not test:
                 raise DataError(
                     f"{file_name}: fold {fold_index} has no test case. Move some to it, or take the fold out."
                 )
             _check_validation(fold_index, set(test), set(val), set(self.held_out), known_ids, file_name)
+
+    def _check_listed_once(self, known_ids: Collection[str], file_name: str) -> None:
+        """Check that the test splits, ``held_out`` and ``training_only`` together list each known id exactly once."""
+        location_by_id: dict[str, str] = {}
+        id_lists = [(f"the test split of fold {fold_index}", test) for fold_index, test in enumerate(self.test)]
+        id_lists += [("held_out", self.held_out), ("training_only", self.training_only)]
+        for location, case_ids in id_lists:
+            for case_id in case_ids:
+                _check_known(case_id, known_ids, location, file_name)
+                if case_id in location_by_id:
+                    raise DataError(
+                        f"{file_name}: case {case_id!r} is in {location_by_id[case_id]} and in {location}. "
+                        "Leave it in one of them."
+                    )
+                location_by_id[case_id] = location
+        missing = [case_id for case_id in known_ids if case_id not in location_by_id]
+        if missing:
+            raise DataError(
+                f"{file_name}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the "
+                "test split of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
+            )
+
+
+def _match_pseudonyms(listed_ids: Sequence[str], pseudonymised_ids: Collection[str]) -> tuple[str, ...]:
+    """Replace each original id of a file by its pseudonym, if that is how the case is called in the data."""
+    if not pseudonymised_ids:
+        return tuple(listed_ids)
+
+    def match(listed_id: str) -> str:
+        if listed_id in pseudonymised_ids:
+            return listed_id
+        pseudonym = pseudonymise_id(listed_id)
+        return pseudonym if pseudonym in pseudonymised_ids else listed_id
+
+    return tuple(map(match, listed_ids))
 
 
 def sample_validation_ids(
@@ -211,65 +216,18 @@ def sample_validation_ids(
     """Return the ids of each fold's validation cases, sampled from the patients who have no scored case in that fold.
 
     Args:
-        pool: the `PatientPool` of the cases.
+        pool: the group and the labels of each case, from which balanced splits are sampled.
         cases: the N cases.
         scored_by_fold: for each fold, the cases that it tests or that are held out, [N].
     """
     ids = np.array([case.case_id for case in cases])
     validation = []
     for fold_index, is_scored in enumerate(scored_by_fold):
-        is_eligible = ~np.isin(pool.groups, pool.groups[is_scored])
-        is_sampled = pool.sample_split(is_eligible, pool.config.val, fold_index)
+        scored_groups = pool.groups[is_scored]
+        is_eligible = ~np.isin(pool.groups, scored_groups)
+        is_sampled = pool.sample_split(is_eligible, fraction=pool.config.val, seed_offset=fold_index)
         validation.append(tuple(ids[is_sampled].tolist()))
     return tuple(validation)
-
-
-def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
-    """Convert nnU-Net's folds to our format. It scores a fold on ``val``, so these become the fold's test cases.
-
-    Raises:
-        DataError: a fold does not train on exactly those cases of the file that it does not score.
-    """
-    for fold_index, fold in enumerate(folds):
-        if not isinstance(fold, dict) or not _is_id_list(fold.get("train")) or not _is_id_list(fold.get("val")):
-            raise DataError(f"{path}: fold {fold_index} needs the lists 'train' and 'val' of case ids, as in nnU-Net.")
-    listed_ids = {name for fold in folds for name in (*fold["train"], *fold["val"])}
-    for fold_index, fold in enumerate(folds):
-        in_exactly_one_list = set(fold["train"]) ^ set(fold["val"])
-        if misplaced := sorted(listed_ids - in_exactly_one_list):
-            raise DataError(
-                f"{path}: fold {fold_index} has {join_truncated(misplaced)} in both or in neither of 'train' and "
-                "'val'. Put each case into one of the two."
-            )
-    never_scored = listed_ids.difference(*(fold["val"] for fold in folds))
-    return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
-
-
-def _check_file_structure(data: Any, path: Path) -> None:
-    """Raise a `DataError` unless the parsed JSON has two or more folds, and each of its entries has the right type."""
-    folds = data.get("folds") if isinstance(data, dict) else None
-    if not isinstance(folds, list) or len(folds) < 2:
-        raise DataError(
-            f"{path} holds no folds: it needs two or more, as in the folds.json of medvid-run cv or the "
-            "splits_final.json of nnU-Net."
-        )
-    for fold_index, fold in enumerate(folds):
-        for split in ("test", "val"):
-            if not isinstance(fold, dict) or not _is_id_list(fold.get(split)):
-                raise DataError(
-                    f"{path}: fold {fold_index} needs a list {split!r} of case ids (the list 'val' may be empty)."
-                )
-    held_out = data.get("held_out", [])
-    left_out = data.get("left_out", [])
-    made_with = data.get("made_with", {})
-    if not _is_id_list(held_out) or not _is_id_list(left_out) or not isinstance(made_with, dict):
-        raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
-    if not _is_id_list(data.get("training_only", [])):
-        raise DataError(f"{path}: 'training_only' must be a list of case ids.")
-
-
-def _is_id_list(value: object) -> bool:
-    return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
 
 def _check_validation(

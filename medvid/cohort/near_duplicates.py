@@ -3,9 +3,10 @@
 Terms:
     sketch: the 16x16 grey thumbnails of a case's frames, as a base64 string.
     probes: the three frames at the quartiles of a video.
-    details: the mixed second differences of a thumbnail, which keep its texture and remove smooth shading.
+    details: a - b - c + d for each square [[a, b], [c, d]] of four pixels. This keeps texture, and removes shading.
     descriptor: the details as a vector. The dot product of two descriptors is their similarity.
     still: a case with a single frame.
+    block: a few hundred frames with similar descriptors. Frames are compared only within blocks, to save time.
 
 `find_copies` takes three steps:
 
@@ -13,6 +14,7 @@ Terms:
 2. `_contains_probes` keeps a pair if one case contains the probes of the other, with the same motion between them.
 3. `_find_copied_stills` adds the stills that are mirrored or slightly cropped copies.
 
+Thumbnails are standardised before they are compared, so all differences are in standard deviations of the grey values.
 Thumbnails lose small structures, so `medvid.cohort.duplicate_verification` verifies the resulting pairs.
 """
 
@@ -33,19 +35,22 @@ from medvid_core.data.readers import image_size, read_images
 from medvid_core.errors import DataError
 
 _THUMBNAIL_SIZE = 16
+
+# Above either limit, a sketch contains only the probes.
 _MAX_DATASET_FRAMES = 50_000
 _MAX_VIDEO_PIXELS = 2**24
-"""Above these limits (frames in the data set, pixels in one video), a sketch contains only the probes."""
 
-# Differences are in standard deviations of a thumbnail's grey values.
+# Two frames match if their descriptors are similar, and no pixel differs much.
 _DETAIL_SATURATION = 0.1
-"""Larger details (mixed second differences) saturate, so that an ultrasound sector's edge does not outweigh tissue."""
+"""Larger details are *strong*. They saturate, so that an ultrasound sector's edge does not outweigh tissue."""
 _MIN_STRONG_DETAILS = 25
 """Images with fewer strong details are weak evidence of a copy, so their similarity is scaled down."""
 _MIN_SIMILARITY = 0.7
+"""The lowest dot product of the descriptors of two matching frames."""
 _MAX_DIFFERENCE = 0.7
+"""The most by which a pixel may differ, if the difference is spread over the frame."""
 _MAX_LOCAL_DIFFERENCE = 0.4
-"""Calipers drawn on a copy stay below this. A person in front of a fixed camera does not."""
+"""The same for a local difference. Calipers drawn on a copy stay below it; a person before a fixed camera does not."""
 _LOCAL_PEAK_RATIO = 5
 """A difference is local if its peak exceeds its root mean square by this factor."""
 _MOTION_NOISE = 0.2
@@ -76,16 +81,15 @@ def sketch_cases(cases: Sequence[Case]) -> list[str]:
 
     def sketch(case: Case) -> str:
         paths = case.streams["video"].paths
-        if case.sketch or not (case.recording and paths):
+        if case.sketch:
             return case.sketch
+        fingerprint = case.recording
+        if not fingerprint or not paths:
+            return ""
         file = FileVersion.of(paths[0])
+        cache_key = f"sketch {fingerprint} {is_small_dataset}"
         try:
-            return compute_cached(
-                f"sketch {case.recording} {is_small_dataset}",
-                file,
-                str,
-                functools.partial(_compute_sketch, case, is_small_dataset),
-            )
+            return compute_cached(cache_key, file, str, functools.partial(_compute_sketch, case, is_small_dataset))
         except DataError:  # reported later, when the frames are read
             return ""
 
@@ -105,12 +109,14 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
     clips = {index: decode_sketch(sketch) for index, sketch in enumerate(sketches) if sketch}
     if len(clips) < 2:
         return []
-    case_indices = np.repeat(list(clips), [len(clip) for clip in clips.values()])
+    all_frames = np.concatenate(list(clips.values()))
+    case_of_frame = np.repeat(list(clips), [len(clip) for clip in clips.values()])
     pairs = {
         (first, second)
-        for first, second in _find_candidates(np.concatenate(list(clips.values())), case_indices)
+        for first, second in _find_candidates(all_frames, case_of_frame)
         if _contains_probes(clips[first], clips[second]) or _contains_probes(clips[second], clips[first])
     }
+
     still_indices = [index for index, clip in clips.items() if len(clip) == 1 and _has_texture(clip)]
     if len(still_indices) > 1:
         stills = np.concatenate([clips[index] for index in still_indices])
@@ -119,15 +125,21 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
 
 
 def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
-    """Find the sketches whose middle frame resembles many others. Return index → the fraction that it resembles."""
-    indices = np.flatnonzero([bool(sketch) for sketch in sketches])
+    """Find the sketches whose middle frame resembles many others, as with a fixed camera.
+
+    Returns:
+        By the index of each such sketch, the largest fraction of a block that it resembles.
+    """
+    sketch_indices = np.flatnonzero([bool(sketch) for sketch in sketches])
     clips = (decode_sketch(sketch) for sketch in sketches if sketch)
-    descriptors = _compute_descriptors(_standardise(np.stack([clip[len(clip) // 2] for clip in clips])))
+    middle_frames = np.stack([clip[len(clip) // 2] for clip in clips])
+    descriptors = _compute_descriptors(_standardise(middle_frames))
     similar_fractions: dict[int, float] = {}
     for block in _list_blocks(descriptors):
         num_similar = (descriptors[block] @ descriptors[block].T >= _MIN_SIMILARITY).sum(1)
         is_common = num_similar >= _MIN_CASES_IN_SCENE
-        for index, count in zip(indices[block[is_common]].tolist(), num_similar[is_common].tolist(), strict=True):
+        common_indices = sketch_indices[block[is_common]].tolist()
+        for index, count in zip(common_indices, num_similar[is_common].tolist(), strict=True):
             similar_fractions[index] = max(count / len(block), similar_fractions.get(index, 0))
     return similar_fractions
 
@@ -167,19 +179,26 @@ def _standardise(frames: Array) -> Array:
     return np.asarray(centred / centred.std((1, 2), keepdims=True).clip(min=1))
 
 
+def _compute_details(frames: Array) -> Array:
+    """Return the details [T,15,15] of standardised thumbnails [T,16,16]."""
+    return np.diff(np.diff(frames, axis=1), axis=2)
+
+
 def _compute_descriptors(frames: Array, saturation: float = _DETAIL_SATURATION) -> Array:
     """Return descriptors [T,D] of standardised thumbnails' details. Their dot product measures similarity."""
-    mixed_differences = np.diff(np.diff(frames, axis=1), axis=2)  # [T,15,15]
-    details = np.tanh(mixed_differences / saturation).reshape(-1, (_THUMBNAIL_SIZE - 1) ** 2)
+    details = np.tanh(_compute_details(frames) / saturation).reshape(-1, (_THUMBNAIL_SIZE - 1) ** 2)
     norms = np.linalg.norm(details, axis=1, keepdims=True)
+    # n saturated details have the norm √n. With fewer than the minimum, the descriptor stays shorter than 1.
     return np.asarray(details / norms.clip(min=math.sqrt(_MIN_STRONG_DETAILS)))
 
 
 def _are_close(thumbnails: Array, other_thumbnails: Array) -> Array:
     """Return, for pairs of standardised thumbnails, whether they differ nowhere by more than copies do."""
     difference = np.abs(thumbnails - other_thumbnails)
-    tolerance = _LOCAL_PEAK_RATIO * np.sqrt(np.square(difference).mean((1, 2)))
-    return np.asarray(difference.max((1, 2)) <= tolerance.clip(_MAX_LOCAL_DIFFERENCE, _MAX_DIFFERENCE))
+    root_mean_square = np.sqrt(np.square(difference).mean((1, 2)))
+    # A local difference has a small root mean square, and so gets the lower limit. A widespread one gets the upper.
+    tolerance = (_LOCAL_PEAK_RATIO * root_mean_square).clip(_MAX_LOCAL_DIFFERENCE, _MAX_DIFFERENCE)
+    return np.asarray(difference.max((1, 2)) <= tolerance)
 
 
 def _list_blocks(descriptors: Array) -> Iterator[Array]:
@@ -198,25 +217,28 @@ def _list_blocks(descriptors: Array) -> Iterator[Array]:
         yield from np.array_split(np.argsort(hashes, kind="stable"), num_blocks)
 
 
-def _find_candidates(frames: Array, case_indices: Array) -> set[tuple[int, int]]:
-    """Return the pairs of cases that have a frame in common. ``case_indices`` [T] gives the case of each frame."""
+def _find_candidates(frames: Array, case_of_frame: Array) -> set[tuple[int, int]]:
+    """Return the pairs of cases that have a frame in common, given all thumbnails [T,16,16] and their cases [T]."""
     chunks = np.array_split(frames, math.ceil(len(frames) / _BLOCK_SIZE))
     descriptors = np.concatenate([_compute_descriptors(_standardise(chunk)) for chunk in chunks])
     pairs: set[tuple[int, int]] = set()
     for block in _list_blocks(descriptors):
-        # Match each frame of the block with the most similar frame of an earlier case.
-        is_earlier = case_indices[block] < case_indices[block, None]
-        similarity = descriptors[block] @ descriptors[block].T * is_earlier
-        is_alike = similarity.max(1) >= _MIN_SIMILARITY
-        later = block[is_alike]
-        earlier = block[similarity[is_alike].argmax(1)]
-        is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
-        pairs.update(zip(case_indices[earlier[is_close]].tolist(), case_indices[later[is_close]].tolist(), strict=True))
+        # Match each frame (row) with the most similar frame (column) of a case that has a lower index.
+        column_is_earlier = case_of_frame[block] < case_of_frame[block, None]
+        similarity = (descriptors[block] @ descriptors[block].T) * column_is_earlier
+        has_match = similarity.max(1) >= _MIN_SIMILARITY
+        later_frames = block[has_match]
+        earlier_frames = block[similarity[has_match].argmax(1)]
+
+        is_close = _are_close(_standardise(frames[earlier_frames]), _standardise(frames[later_frames]))
+        earlier_cases = case_of_frame[earlier_frames[is_close]].tolist()
+        later_cases = case_of_frame[later_frames[is_close]].tolist()
+        pairs.update(zip(earlier_cases, later_cases, strict=True))
     return pairs
 
 
 def _has_texture(thumbnails: Array) -> bool:
-    details = np.diff(np.diff(_standardise(thumbnails), axis=1), axis=2)
+    details = _compute_details(_standardise(thumbnails))
     return bool((np.abs(details) > _DETAIL_SATURATION).mean() >= _MIN_TEXTURE_FRACTION)
 
 
@@ -229,14 +251,21 @@ def _find_copied_stills(thumbnails: Array) -> Iterator[tuple[int, int]]:
     mirror_images = [stills[:, :, ::-1], stills[:, ::-1]]
     for variants in (stills, *mirror_images, *centre_crops):
         variant_descriptors = _compute_descriptors(variants - background, _STILL_DETAIL_SATURATION)
-        for block in _list_blocks(np.concatenate([descriptors, variant_descriptors])):
-            original_indices = block[block < len(stills)]
-            variant_indices = block[block >= len(stills)] - len(stills)
-            similarity = descriptors[original_indices] @ variant_descriptors[variant_indices].T
-            for first, second in _find_best_matches(similarity, original_indices, variant_indices):
-                difference = stills[first] - variants[second]
-                if np.abs(difference).max() <= _MAX_STILL_DIFFERENCE and difference.var() <= _MAX_STILL_VARIANCE:
-                    yield min(first, second), max(first, second)
+        for first, second in _match_variants(descriptors, variant_descriptors):
+            difference = stills[first] - variants[second]
+            if np.abs(difference).max() <= _MAX_STILL_DIFFERENCE and difference.var() <= _MAX_STILL_VARIANCE:
+                yield min(first, second), max(first, second)
+
+
+def _match_variants(descriptors: Array, variant_descriptors: Array) -> Iterator[tuple[int, int]]:
+    """Yield pairs (i, j) in which still i is similar to the variant, such as the mirror image, of still j."""
+    num_stills = len(descriptors)
+    for block in _list_blocks(np.concatenate([descriptors, variant_descriptors])):
+        is_variant = block >= num_stills  # the variants follow the originals in the concatenation
+        original_indices = block[~is_variant]
+        variant_indices = block[is_variant] - num_stills
+        similarity = descriptors[original_indices] @ variant_descriptors[variant_indices].T
+        yield from _find_best_matches(similarity, original_indices, variant_indices)
 
 
 def _find_best_matches(similarity: Array, row_indices: Array, column_indices: Array) -> Iterator[tuple[int, int]]:
@@ -273,10 +302,13 @@ def _contains_probes(clip: Array, other: Array) -> bool:
     """Whether a clip contains another's probes with the same motion, which a shared fixed background cannot explain."""
     probes = _standardise(other[choose_probes(len(other))])
     frames = _standardise(clip)
-    nearest = frames[[np.square(frames - probe).sum((1, 2)).argmin() for probe in probes]]
-    is_alike = (_compute_descriptors(probes) * _compute_descriptors(nearest)).sum(1) >= _MIN_SIMILARITY
-    motion = probes - probes.mean(0)
-    other_motion = nearest - nearest.mean(0)
-    motion_tolerance = max(_MOTION_NOISE, np.abs(motion).max() / 3)
-    has_same_motion = np.abs(motion - other_motion).max() <= motion_tolerance
-    return bool(has_same_motion and (is_alike & _are_close(probes, nearest)).any())
+    nearest_indices = [np.square(frames - probe).sum((1, 2)).argmin() for probe in probes]
+    nearest = frames[nearest_indices]  # for each probe, the clip's frame with the least squared difference
+    is_similar = (_compute_descriptors(probes) * _compute_descriptors(nearest)).sum(1) >= _MIN_SIMILARITY
+
+    # The motion is what remains of the frames without their mean, which holds the fixed background.
+    probe_motion = probes - probes.mean(0)
+    clip_motion = nearest - nearest.mean(0)
+    motion_tolerance = max(_MOTION_NOISE, np.abs(probe_motion).max() / 3)
+    has_same_motion = np.abs(probe_motion - clip_motion).max() <= motion_tolerance
+    return bool(has_same_motion and (is_similar & _are_close(probes, nearest)).any())

@@ -152,7 +152,10 @@ class Results[RowT_co: ResultRow]:
 
     @functools.cached_property
     def top_level_names(self) -> list[str]:
-        """The names of the top-level values. A metric of several outputs has one per output, such as ``mae/ef``."""
+        """The names that a table of main results shows, such as ``dice`` but not ``dice/lv``.
+
+        A metric of several outputs has no value under its bare name. It is shown once per output: ``mae/ef``.
+        """
         per_output_metrics = [metric for metric in self.metrics if metric not in self.names]
         per_output_names = {f"{metric}/{output.name}" for metric in per_output_metrics for output in self.outputs}
         return [name for name in self.names if name in self.metrics or name in per_output_names]
@@ -174,9 +177,12 @@ class Results[RowT_co: ResultRow]:
 
     def find_unit(self, name: str) -> str:
         """Return the unit of a distance, read from the sub-value that repeats it (``hd95/mm``); else ""."""
-        values = self.rows[0]
-        units = (unit for unit in ("mm", "pixels") if values[f"{name}/{unit}"].is_defined)
-        return next((unit for unit in units if math.isclose(values[f"{name}/{unit}"].value, values[name].value)), "")
+        first_row = self.rows[0]
+        for unit in ("mm", "pixels"):
+            in_unit = first_row[f"{name}/{unit}"]
+            if in_unit.is_defined and math.isclose(in_unit.value, first_row[name].value):
+                return unit
+        return ""
 
     def is_redundant(self, name: str) -> bool:
         """Return whether a sub-value can be hidden: it only repeats a value with its unit, or counts zero cases."""
@@ -205,7 +211,8 @@ class Results[RowT_co: ResultRow]:
         value = row[self.headline]
         if not has_width(value.low, value.high):
             return self.patients >= SMALL_SAMPLE_PATIENTS
-        return not value.low <= baseline[self.headline].value <= value.high
+        is_baseline_in_interval = value.low <= baseline[self.headline].value <= value.high
+        return not is_baseline_in_interval
 
     def describe_weak_lead(self, row: ResultRow, baseline: ResultRow) -> str:
         """Return the phrase of a warning that a row does not clearly beat a baseline; "" if it does or is undefined."""

@@ -1,16 +1,16 @@
-"""Choose the `Blend` of a temporal decoder, by the Jaccard index that it reaches on held-out patients.
+"""Choose the weights of a temporal decoder, by the Jaccard index that it reaches on held-out patients.
 
-A decoder sums the per-frame logits of the network and of a linear probe, may refine the sum with Mamba, and decodes it
-with a Markov chain. The blend's fields are chosen in this order:
+A decoder turns per-frame logits into a sequence of classes, such as the phases of an operation:
 
-1. ``network``, the factor on the network's logits, by temperature scaling.
-2. ``network`` or ``probe`` becomes 0, if the other does clearly better alone.
-3. ``relative`` becomes 0, if the probe does clearly better on plain features than on those minus their running mean.
-4. ``strength``, the factor on the sum against the chain's prior, is raised if that is clearly better.
-5. ``memory``, the weight of Mamba, stays 0 unless Mamba does at least as well.
+    evidence = network * (the network's logits) + probe * (the logits of a linear probe on the network's features)
+    evidence is refined by a Mamba over the whole recording, which has the fraction ``memory`` in the result
+    classes = a Markov chain decodes strength * evidence
 
-`choose_blend` takes the first four steps, and `add_mamba_if_useful` the last. A `Trial` is a recording, with a decoder
-that was fitted without its patient.
+A `Blend` is the named tuple of these four weights and the switch ``relative``. With ``relative=1``, the probe may also
+use features minus their running mean, and not only the *plain* ones. A `Trial` is a recording, with a decoder that was
+fitted without its patient. "Clearly better" means better by a standard error over patients.
+
+`choose_blend` tunes all but ``memory``, which `add_mamba_if_useful` sets afterwards.
 """
 
 from collections.abc import Sequence
@@ -27,26 +27,36 @@ _RELIABLE_JACCARD = 0.75
 """The Jaccard index that every patient must reach for the plain features to count as reliable."""
 
 _STRENGTH_FACTORS = (2, 4)
+"""The factors on the default ``strength`` that are tried."""
+
 _MAMBA_WEIGHTS = (0.5, 1.0)
-"""The candidates: factors on the default ``strength``, and values of ``memory``."""
+"""The values of ``memory`` that are tried."""
 
 
 def choose_blend(blend: Blend, trials: Sequence[Trial]) -> Blend:
-    """Tune the weights of a blend one at a time, accepting only changes that clearly improve the score."""
+    """Tune the weights of a blend one at a time. A component whose weight is 0 stays unused."""
+    # 1. Calibrate the network's logits by temperature scaling.
     if blend.network:
-        blend = blend._replace(network=fit_inverse_temperature([trial.recording.logits for trial in trials], trials))
+        network_logits = [trial.recording.logits for trial in trials]
+        blend = blend._replace(network=fit_inverse_temperature(network_logits, trials))
+    # 2. Drop the network or the probe, if the other is clearly better alone.
     if blend.network and blend.probe:
-        blend = _keep_best(blend, [blend._replace(network=0.0), blend._replace(probe=0.0)], trials)
+        probe_alone = blend._replace(network=0.0)
+        network_alone = blend._replace(probe=0.0)
+        blend = _keep_best(blend, [probe_alone, network_alone], trials)
+    # 3. Drop the relative features, if the plain ones are clearly better.
     if blend.probe:
         blend = _choose_probe_variant(blend, trials)
-    return _keep_best(blend, [blend._replace(strength=factor * blend.strength) for factor in _STRENGTH_FACTORS], trials)
+    # 4. Trust the evidence more against the chain's prior, if that is clearly better.
+    stronger_blends = [blend._replace(strength=factor * blend.strength) for factor in _STRENGTH_FACTORS]
+    return _keep_best(blend, stronger_blends, trials)
 
 
 def _choose_probe_variant(blend: Blend, trials: Sequence[Trial]) -> Blend:
     """Drop the relative probe if the plain one is clearly better, on whole recordings and on their second halves.
 
     The relative probe misleads if a recording begins late, but helps with the rare patient whose images look different.
-    A small sample may lack such a patient, so it can decide only if the plain probe works well for everyone in it.
+    A few patients may not include one. With few, the relative probe stays unless the plain one works well for all.
     """
     plain = blend._replace(relative=0.0)
     scores = compute_patient_jaccard(plain, trials)
@@ -78,20 +88,27 @@ def add_mamba_if_useful(
 ) -> tuple[Blend, str]:
     """Try Mamba, if there are enough patients to train it on. Return the blend, and a sentence on the outcome.
 
-    If the validation score is the run's result (``reports_validation``), Mamba must not train on those patients.
+    Args:
+        decoder: the decoder of the model. If Mamba is accepted, its submodule ``memory`` is trained in place.
+        blend: the result of `choose_blend`.
+        trials: Mamba trains on these, since their evidence has the errors that new patients will have.
+        reports_validation: whether the validation score is the run's result. Then Mamba must not see those patients.
+        steps: Mamba's training steps; 0 turns it off.
+        seed: of that training.
     """
     if not steps:
         return blend, "Mamba over the whole recording is not used, since train.temporal_steps=0"
-    # Mamba is trained on the trials, whose evidence has the errors that new patients will have.
-    examples = [trial for trial in trials if not (reports_validation and trial.recording.is_validation)]
-    if len({trial.recording.patient for trial in examples}) > 1:
-        return _evaluate_mamba(decoder, blend, examples, steps, seed)
-    if len(examples) < len(trials):
+    usable_trials = trials
+    if reports_validation:
+        usable_trials = [trial for trial in trials if not trial.recording.is_validation]
+    if len({trial.recording.patient for trial in usable_trials}) > 1:
+        return _train_mamba_unless_harmful(decoder, blend, usable_trials, steps, seed)
+    if len(usable_trials) < len(trials):
         return blend, "Mamba over the whole recording is not used: the validation patients stand in for a test"
     return blend, "Mamba over the whole recording is not used: it takes two held-out patients, with all classes"
 
 
-def _evaluate_mamba(
+def _train_mamba_unless_harmful(
     decoder: SequenceDecoder, blend: Blend, trials: Sequence[Trial], steps: int, seed: int
 ) -> tuple[Blend, str]:
     """Return the blend with Mamba's weight, and a sentence on the result.
@@ -106,7 +123,8 @@ def _evaluate_mamba(
         f"on {counted(len(baseline), 'held-out patient')}, the Jaccard index is {scores[best_weight].mean():.3f} with "
         f"it and {baseline.mean():.3f} without"
     )
-    if not HeldOutGain.measure(scores[best_weight] - baseline).is_sufficient():
+    is_at_least_as_good = HeldOutGain.measure(scores[best_weight] - baseline).is_sufficient()
+    if not is_at_least_as_good:
         return blend, f"Mamba over the whole recording is not used: {comparison}"
     _train_mamba(decoder, blend, trials, steps, seed)
     return blend._replace(memory=best_weight), f"Mamba over the whole recording counts {best_weight:.0%}: {comparison}"
@@ -132,6 +150,6 @@ def _cross_validate_mamba(
 
 def _train_mamba(decoder: SequenceDecoder, blend: Blend, trials: Sequence[Trial], steps: int, seed: int) -> None:
     """Train a decoder's Mamba, its submodule ``memory``, to predict the trials' labels from their blended logits."""
-    evidence = [trial.compute_evidence(blend)[0] for trial in trials]
+    evidence = [trial.compute_evidence(blend)[0] for trial in trials]  # [T,K], without the batch axis
     labels = [trial.recording.labels for trial in trials]
     decoder.memory.fit(evidence, labels, steps, seed)

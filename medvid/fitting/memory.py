@@ -7,6 +7,9 @@ steps are needed. `fit_memory` works in three steps:
 2. It measures the *cues* of every training video: per frame, the distances to the banks and further signs of unusual
    motion. The patient's own entries are hidden meanwhile, since a video would otherwise find itself.
 3. It fits the weights that combine the cues into one score; see `medvid.fitting.memory_weights`.
+
+The `Session` holds the run's settings and data. `collect_from_cases` calls a function on each readable video, under a
+progress bar, and gives pairs of the video and the result. Cues have the shape [T,C], for T frames and C cues.
 """
 
 import math
@@ -34,6 +37,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 _NUM_FOLDS = 5
+_NO_PATIENT = ""
 
 
 class _Reservoir:
@@ -59,10 +63,19 @@ class _FilledBank(NamedTuple):
     bank: MemoryBank
     entry_patients: Array
 
-    def hide(self, patient: str) -> None:
-        """Hide a patient's entries, and the unused ones, from the nearest-neighbour search."""
-        self.bank.is_hidden.fill_(1)
-        self.bank.is_hidden[: len(self.entry_patients)].copy_(torch.from_numpy(self.entry_patients == patient))
+
+class _FilledMemory(NamedTuple):
+    """The filled banks, the videos whose features they hold, and the patient of each of these videos by case id."""
+
+    banks: Sequence[_FilledBank]
+    cases: Sequence[Case]
+    patient_by_case: Mapping[str, str]
+
+    def hide_only(self, patient: str) -> None:
+        """Hide one patient's entries from the neighbour search, and show the others. Unused ones stay hidden."""
+        for bank, entry_patients in self.banks:
+            bank.is_hidden.fill_(1)
+            bank.is_hidden[: len(entry_patients)].copy_(torch.from_numpy(entry_patients == patient))
 
 
 @torch.no_grad()
@@ -72,50 +85,64 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     Raises:
         DataError: fewer than two normal videos can be read.
     """
-    outputs = session.info.outputs
-    network.set_tick(torch.tensor(_compute_frame_interval_s(session)))
+    network.set_tick(torch.tensor(_compute_frame_interval_s(session)))  # the network measures speeds per this interval
     normal_cases, abnormal_cases = _split_normal_and_abnormal(session)
+    memory = _fill_memory(network, normal_cases, session, has_abnormal_videos=bool(abnormal_cases))
 
-    # 1. Fill the banks.
-    banks = [bank for bank in (network.frames.bank, network.motions) if bank]
-    samples = _sample_features(banks, normal_cases, session)
-    if len(samples) < 2:
-        remedy = "Add some, or set model.anomaly=head" if abnormal_cases else "Add some"
-        raise DataError(f"A memory needs two normal training videos or more, and has {len(samples)}. {remedy}.")
-    stored_cases = [case for case, _ in samples]
-    patients = list_patient_ids(stored_cases)
-    filled_banks = [
-        _fill_bank(bank, [features[index] for _, features in samples], patients) for index, bank in enumerate(banks)
-    ]
-
-    # 2. Measure the cues of each video, without its own patient's entries.
-    patient_by_case = {case.case_id: patient for case, patient in zip(stored_cases, patients, strict=True)}
-
-    def measure_cues(case: Case) -> Floats:
-        for bank in filled_banks:
-            bank.hide(patient_by_case.get(case.case_id, case.group_id))
-        return _predict(session, case)[network.output + CUES].double().numpy()
-
-    normal_videos = list(collect_from_cases(session, stored_cases, outputs, measure_cues, "normal videos, held out"))
-    abnormal_videos = collect_from_cases(session, abnormal_cases, outputs, measure_cues, "abnormal videos")
+    normal_videos = _measure_cues(network, memory, memory.cases, session, "normal videos, held out")
+    abnormal_videos = _measure_cues(network, memory, abnormal_cases, session, "abnormal videos")
     abnormal_cues = [cues for _, cues in abnormal_videos]
-    for bank in filled_banks:
-        bank.hide("")  # no patient has this id, so only the unused entries stay hidden
+    memory.hide_only(_NO_PATIENT)
 
-    # 3. Fit the weights of the cues.
     weighting = fit_weighting([cues for _, cues in normal_videos], abnormal_cues)
     network.usual.copy_(torch.from_numpy(weighting.medians))
     network.gains.copy_(torch.from_numpy(weighting.weights))
     network.is_fitted.fill_(1)
-    session.note(f"The model file holds features of {_describe_videos(stored_cases)}: treat it as patient data.")
-    return {network.output: _cross_validate(normal_videos, abnormal_cues, patient_by_case, weighting, outputs)}
+
+    session.note(f"The model file holds features of {_describe_videos(memory.cases)}: treat it as patient data.")
+    scored = _cross_validate(normal_videos, abnormal_cues, memory.patient_by_case, weighting, session.info.outputs)
+    return {network.output: scored}
+
+
+def _fill_memory(
+    network: NormalMemory, normal_cases: Sequence[Case], session: Session, has_abnormal_videos: bool
+) -> _FilledMemory:
+    """Fill the network's banks with features of the normal videos."""
+    appearance_bank = network.frames.bank
+    banks = [bank for bank in (appearance_bank, network.motions) if bank]
+    samples = _sample_features(banks, normal_cases, session)
+    if len(samples) < 2:
+        remedy = "Add some, or set model.anomaly=head" if has_abnormal_videos else "Add some"
+        raise DataError(f"A memory needs two normal training videos or more, and has {len(samples)}. {remedy}.")
+    stored_cases = [case for case, _ in samples]
+    patients = list_patient_ids(stored_cases)
+    filled_banks = []
+    for bank_index, bank in enumerate(banks):
+        features_by_video = [features_by_bank[bank_index] for _, features_by_bank in samples]
+        filled_banks.append(_fill_bank(bank, features_by_video, patients))
+    patient_by_case = {case.case_id: patient for case, patient in zip(stored_cases, patients, strict=True)}
+    return _FilledMemory(filled_banks, stored_cases, patient_by_case)
+
+
+def _measure_cues(
+    network: NormalMemory, memory: _FilledMemory, cases: Sequence[Case], session: Session, title: str
+) -> list[tuple[Case, Floats]]:
+    """Return each readable video with its cues, measured while the entries of its own patient are hidden."""
+    cues_key = network.output + CUES  # the network predicts the cues under its output's name with this suffix
+
+    def measure(case: Case) -> Floats:
+        memory.hide_only(memory.patient_by_case.get(case.case_id, case.group_id))
+        return _predict(session, case)[cues_key].double().numpy()
+
+    return list(collect_from_cases(session, cases, session.info.outputs, measure, title))
 
 
 def _compute_frame_interval_s(session: Session) -> float:
     """Return the seconds between two frames that the network sees."""
     info = session.info
     highest_fps = max(info.fps, default=info.assumed_fps)
-    return info.stride / min(info.rate or math.inf, highest_fps)
+    fps_after_subsampling = min(info.rate or math.inf, highest_fps)  # ``rate`` is an optional upper limit
+    return info.stride / fps_after_subsampling
 
 
 def _split_normal_and_abnormal(session: Session) -> tuple[list[Case], list[Case]]:
@@ -139,11 +166,12 @@ def _sample_features(
 
     def sample_video(case: Case) -> list[Tensor]:
         seed = (session.config.seed, *case.case_id.encode())
-        reservoirs = [_Reservoir(math.ceil(len(bank.entries) / len(cases)), seed) for bank in banks]
+        entries_per_video = [math.ceil(len(bank.entries) / len(cases)) for bank in banks]
+        reservoirs = [_Reservoir(size, seed) for size in entries_per_video]
         with ExitStack() as hooks:
             for bank, reservoir in zip(banks, reservoirs, strict=True):
                 hooks.enter_context(bank.register_forward_pre_hook(reservoir))
-            _predict(session, case)
+            _predict(session, case)  # run only so that the hooks see the features
         return [reservoir.features for reservoir in reservoirs]
 
     return list(collect_from_cases(session, cases, session.info.outputs, sample_video, "normal videos"))
@@ -151,6 +179,7 @@ def _sample_features(
 
 def _fill_bank(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> _FilledBank:
     """Store the videos' samples until the bank is full, taking one feature vector from each video in turn."""
+    # For samples of 3 and 2 vectors, the positions are 0 1 2 0 1, and the order is 0 3 1 4 2.
     positions_in_sample = torch.cat([torch.arange(len(sample)) for sample in samples])
     order = positions_in_sample.argsort(stable=True)[: len(bank.entries)]
     bank.entries.zero_()

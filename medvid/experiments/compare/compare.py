@@ -1,23 +1,23 @@
 """Statistical comparison of models on the same test cases: metrics, confidence intervals and paired tests.
 
-A *row* of the comparison is one model. Runs that differ only in the seed form one row, in which each case has its mean
-over the seeds. A cross-validation counts as one run that was tested on the cases of all folds (its ``training_runs``).
-Intervals and tests resample patients (`medvid.statistics.intervals`), and every row is compared with
-the first, the *reference*. A model that does not beat the trivial baselines, such as a constant prediction, in the
-first metric (the *headline*) is labelled "no result".
+Terms:
+    row: one model, as a line of the resulting table. If it was trained with several seeds, each case has its mean.
+    run: one training of that model with one seed. A cross-validation counts as one run that was tested on the cases
+        of all folds. ``run.training_runs`` gives the folds or, for a plain run, the run itself.
+    reference: the first row. Every other row is tested against it.
+    headline: the first metric. A model that does not beat the trivial baselines in it is labelled "no result".
+
+Intervals and tests resample patients (`medvid.statistics.intervals`).
 """
 
 import statistics
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.folds import Folds
-from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.analysis.case_results import Metrics, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.case_results import build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.contrast import ModelScores
-from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
-from medvid.evaluation.analysis.withheld import list_withheld_warnings
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import (
     MODEL_DEPENDENT_BASELINES,
     Difference,
@@ -29,13 +29,11 @@ from medvid.evaluation.results import (
 )
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.differing import find_differing_settings
-from medvid.experiments.presentation import merge_row_notes
-from medvid.formatting import counted, metric_name, number
-from medvid.runs.flaws import Flaw
-from medvid.runs.records import read_omitted
+from medvid.experiments.compare.remarks import list_remarks
+from medvid.formatting import metric_name, number
 from medvid.statistics.bootstrap import RESAMPLES
 from medvid.statistics.permutation import holm
-from medvid_core.remarks import Remark, make_remarks
+from medvid_core.remarks import Remark
 
 
 @dataclass(frozen=True)
@@ -61,7 +59,8 @@ class ComparisonRow(ResultRow):
     Attributes:
         name: the name of the row. Its `label` is this name, followed by "(no result)" if `unbeaten_baseline` is set.
         runs: one run per seed, with the scores that are compared; in a cross-validation, those of all folds.
-        trained: the first run, or its first fold, with the scores of its original test split.
+        trained: one actual training that represents the row: the first seed's run, or its first fold. It keeps the
+            scores of its original test split, even if ``runs`` were evaluated on other data.
         directory: the folder of the first run or cross-validation (not of an evaluation on other data).
         unbeaten_baseline: the trivial baseline that the model does not beat; None if it beats them all.
         cost: the inference cost of the first run; None if it was not measured.
@@ -123,18 +122,19 @@ def compare(
     original_runs = original_runs or runs_by_row
     runs = [run for seed_runs in runs_by_row.values() for run in seed_runs]
     metrics = build_common_metrics(runs)
-    # For each metric, whether higher values are better.
-    directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
+    first_run = runs[0]  # all runs have the same test cases
+    higher_is_better = {metric.name: first_run.metrics[metric.name] for metric in metrics}
     scores = {
-        name: ModelScores(collect_case_results(seed_runs, metrics), metrics, directions, resamples)
+        name: ModelScores(collect_case_results(seed_runs, metrics), metrics, higher_is_better, resamples)
         for name, seed_runs in runs_by_row.items()
     }
     unbeaten_baselines = {name: _find_unbeaten_baseline(seed_runs) for name, seed_runs in original_runs.items()}
+
     reference = next(iter(runs_by_row))
     log("resampling the test cases")
-    differences = _correct_p_values(
-        {name: scores[name].estimate_differences(scores[reference]) for name in runs_by_row if name != reference}
-    )
+    uncorrected = {name: scores[name].estimate_differences(scores[reference]) for name in scores if name != reference}
+    differences = _correct_p_values(uncorrected)
+
     rows = [
         ComparisonRow(
             label=f"{name} (no result)" if unbeaten_baselines[name] else name,
@@ -150,20 +150,21 @@ def compare(
     ]
     comparison = ComparisonResults(
         rows=rows,
-        baselines={
-            name: row for name, row in read_baselines(runs[0].record).items() if name not in MODEL_DEPENDENT_BASELINES
-        },
-        metrics=directions,
-        outputs=runs[0].info.outputs,
-        cases=len(runs[0].rows),
-        patients=runs[0].patients,
+        baselines=_read_shared_baselines(first_run),
+        metrics=higher_is_better,
+        outputs=first_run.info.outputs,
+        cases=len(first_run.rows),
+        patients=first_run.patients,
         reference=reference,
         differing_settings=find_differing_settings(original_runs),
         resamples=resamples,
     )
-    warnings = make_remarks("caution", _list_warnings(comparison, metrics))
-    notes = [*_list_notes(runs, metrics), *_describe_folds(comparison, original_runs)]
-    return replace(comparison, notes=[*warnings, *make_remarks("note", notes)])
+    return replace(comparison, notes=list_remarks(comparison, metrics, original_runs))
+
+
+def _read_shared_baselines(run: FinishedRun) -> dict[str, ResultRow]:
+    """Return the baselines that depend only on the data, and so are the same for all rows."""
+    return {name: row for name, row in read_baselines(run.record).items() if name not in MODEL_DEPENDENT_BASELINES}
 
 
 def _correct_p_values(rows: Mapping[str, Mapping[str, Difference]]) -> dict[str, dict[str, Difference]]:
@@ -178,14 +179,15 @@ def _correct_p_values(rows: Mapping[str, Mapping[str, Difference]]) -> dict[str,
 
 def _find_unbeaten_baseline(seed_runs: Sequence[FinishedRun]) -> UnbeatenBaseline | None:
     """Return a trivial baseline that a model does not beat in the headline metric, by the rule of a run's report."""
-    first_results = read_results(seed_runs[0].record, seed_runs[0].metrics, seed_runs[0].info.outputs, ())
+    first_run = seed_runs[0]
+    first_results = read_results(first_run.record, first_run.metrics, first_run.info.outputs, patients=())
     metric = first_results.headline
     seed_values = [run.record.get("results", {}).get(metric) for run in seed_runs]
     if None in seed_values:
         return None
     mean_value = statistics.fmean(seed_values)
     for kind, baseline in first_results.baselines.items():
-        is_trivial = _is_trivial_baseline(kind, seed_runs[0])
+        is_trivial = _is_trivial_baseline(kind, first_run)
         baseline_value = baseline[metric].value
         if not is_trivial or not baseline[metric].is_defined:
             continue
@@ -199,80 +201,3 @@ def _is_trivial_baseline(kind: str, run: FinishedRun) -> bool:
     if kind not in MODEL_DEPENDENT_BASELINES:
         return True
     return kind == "untrained" and bool(run.training_runs[0].steps)
-
-
-def _list_warnings(comparison: ComparisonResults, metrics: Metrics) -> Iterator[str]:
-    """Yield a warning for everything that may make the comparison misleading."""
-    runs = [run for row in comparison.rows for run in row.runs]
-    split = str(runs[0].record.get("split"))
-    if split != "test":
-        yield f"There were no test cases: these are the {split} cases, and the results are too optimistic."
-    frame_counts_by_case = ({run.rows[case_id].get("scored_frames") for run in runs} for case_id in runs[0].rows)
-    if any(len(frame_counts) > 1 for frame_counts in frame_counts_by_case):
-        yield "The rows were not scored on the same frames. A frame that gives a model its prompt is not scored."
-    # Data leakage and weak ground truth, as each run has recorded them.
-    yield from describe_flaws(runs, (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED, Flaw.SCRIBBLES))
-    yield from describe_flaws(runs[:1], (Flaw.UNTESTED_CLASSES,))
-    yield from merge_row_notes(
-        {row.name: _list_row_warnings(comparison, row, metrics, split) for row in comparison.rows}, "All rows"
-    )
-
-
-def _list_row_warnings(
-    comparison: ComparisonResults, row: ComparisonRow, metrics: Metrics, split: str
-) -> Iterator[str]:
-    """Yield the warnings about one row: no clear lead over a baseline, alarm thresholds, and withheld values."""
-    if unbeaten := row.unbeaten_baseline:
-        baseline_text = f"{unbeaten.baseline} ({metric_name(unbeaten.metric)} {number(unbeaten.baseline_value)})"
-        yield f"There is no result, since the {baseline_text} is at least as good in the run's own test."
-    elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(row, baseline)):
-        yield f"The model {warning} the {baseline.label} ({number(baseline[comparison.headline].value)})."
-    for run in row.runs:
-        for fold in run.training_runs:
-            thresholds = fold.record.get("alarm_thresholds") or {}
-            if threshold_warning := describe_in_sample_thresholds(metrics, run.info.outputs, thresholds, split):
-                yield threshold_warning
-        yield from list_withheld_warnings(run.rows.values())
-
-
-def _describe_folds(comparison: ComparisonResults, original_runs: Mapping[str, Sequence[FinishedRun]]) -> Iterator[str]:
-    """Yield notes on how the folds were combined, if the rows are cross-validations."""
-    first_run = original_runs[comparison.reference][0].stored
-    if first_run.kind != "cv":
-        return
-    folds = Folds.read(first_run.folds_file)
-    if not comparison.folds:
-        yield "Each row is the ensemble of the models of its folds."
-    else:
-        count = f"{comparison.folds} of {len(folds.test)}" if comparison.folds < len(folds.test) else comparison.folds
-        yield f"The test cases of {count} folds are pooled. The trivial baselines are means over these folds."
-        if folds.held_out:
-            yield f"The separate test set of {counted(len(folds.held_out), 'case')} is in no fold, and not scored."
-    for name, seed_runs in original_runs.items():
-        if grid := seed_runs[0].stored.record.get("grid"):
-            yield f"{name}: its settings are the best of {len(grid)} on the validation cases."
-
-
-def _list_training_cases(run: FinishedRun) -> frozenset[str]:
-    return frozenset(run.splits.get("train", ())) - read_omitted(run.stored)
-
-
-def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
-    """Yield notes on excluded metrics and cases, and on differences in data or software between the runs."""
-    if excluded_metrics := sorted({name for run in runs for name in run.metrics} - {metric.name for metric in metrics}):
-        yield f"These metrics are excluded, as not every run was scored with them: {', '.join(excluded_metrics)}."
-    if num_seen_cases := max(run.record.get("dataset", {}).get("left_out_as_learnt", 0) for run in runs):
-        yield f"{num_seen_cases} case(s) are not scored, as the models were trained on them or on their patients."
-    study_records = [fold.record.get("studies") or {} for fold in runs[0].training_runs]
-    if num_studies := sum(record.get("studies", 0) for record in study_records):
-        yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were predicted and scored."
-    training_sets = {tuple(map(_list_training_cases, run.training_runs)) for run in runs}
-    if len(training_sets) > 1:
-        yield "The runs were not trained on the same cases."
-    data_fingerprints = {run.data.get("fingerprint") for run in runs}
-    data_and_video_fingerprints = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
-    if len(data_and_video_fingerprints) > len(data_fingerprints):  # the same data set with other video files
-        yield "Some recordings were damaged, repaired or replaced between the runs."
-    versions = {str((run.record.get("versions") or {}).get("torch")) for run in runs}
-    if len(versions) > 1:
-        yield f"The runs were trained with different versions of PyTorch: {', '.join(sorted(versions))}."

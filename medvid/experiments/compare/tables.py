@@ -1,37 +1,38 @@
-"""The tables of a comparison, both for display and as the content of ``comparison.csv`` and ``comparison.json``.
+"""The tables that display a comparison of models. The first one, for a paper, looks like this::
 
-Each `TextTable` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). A `ComparisonRow` is one
-model with its runs. The *headline* metric is the first, on which the comparison is judged, and the *reference* is the
-first row, from which the differences of the others are taken. *Baselines* are trivial predictors, such as a constant.
+    model                 Dice ↑                   difference               p      Dice, lv ↑   parameters, M
+    unet                  0.900 (0.880 to 0.920)                                   0.930        7.8
+    vivim                 0.912 (0.890 to 0.930)   0.012 (0.002 to 0.022)   0.02   0.940        59
+    constant prediction   0.620                                                    0.700
 
-The detailed tables of costs are in `cost_tables`.
+A *row* (`ComparisonRow`) is one model, with one run for each seed. The first row is the *reference*, from which the
+differences are taken. *Baselines* are trivial predictors, and follow the rows. The *headline* metric is the first, on
+which the comparison is judged. ``top_level_names`` are the metrics without their sub-values, such as ``dice/lv``.
+
+A `TextTable` takes a title, the column names, the cells, a ``lead`` (the text above it) and an ``after`` (the
+footnote). The detailed tables of costs are in `cost_tables`.
 """
 
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Callable
 
-from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
-from medvid.evaluation.results import ResultRow, get_metric_name, read_baselines
+from medvid.evaluation.results import get_metric_name
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
 from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.cost_tables import (
-    ESTIMATED_COLUMNS,
-    MEASURED_COLUMNS,
     VIDEO_COLUMNS,
     drop_empty_columns,
     format_quantity,
     tabulate_costs,
 )
 from medvid.experiments.compare.differing import tabulate_settings
-from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.presentation import describe_data, merge_row_phrases
+from medvid.experiments.compare.result_files import describe_training
+from medvid.experiments.presentation import merge_row_phrases
 from medvid.formatting import UNDEFINED, format_with_interval, metric_name, number
 from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
     describe_cases,
     describe_value_warnings,
-    flatten_values,
     format_p_value,
     format_value,
     name_with_arrow,
@@ -76,15 +77,8 @@ def _tabulate_results(comparison: ComparisonResults) -> TextTable:
             "these networks would do on other patients; the ± describes the effect of another seed."
         )
     warnings = describe_value_warnings([row.values for row in comparison.rows], comparison.top_level_names)
-    return tabulate_rows(
-        comparison,
-        comparison.top_level_names,
-        "Results",
-        "model",
-        {"seeds": lambda row: str(len(row.runs))},
-        lead,
-        warnings,
-    )
+    extra_columns: dict[str, Callable[[ComparisonRow], str]] = {"seeds": lambda row: str(len(row.runs))}
+    return tabulate_rows(comparison, comparison.top_level_names, "Results", "model", extra_columns, lead, warnings)
 
 
 def tabulate_headline(comparison: ComparisonResults) -> TextTable:
@@ -118,16 +112,17 @@ def _list_headline_columns(comparison: ComparisonResults) -> dict[str, list[str]
 def _tabulate_summary(comparison: ComparisonResults) -> TextTable:
     """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
     columns = _list_headline_columns(comparison)
-    columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)  # the baselines follow these
+    baseline_labels = [baseline.label for baseline in comparison.baselines.values()]
+    columns["model"] = [*map(format_paper_label, comparison.rows), *baseline_labels]
     columns |= _list_detail_columns(comparison)
     columns |= _list_cost_columns(comparison)
     shown_values = [values for row in comparison.rows for values in (row.values, row.differences)]
     return TextTable(
         f"{metric_name(comparison.headline)} on {comparison.first_run.data_name}",
-        list(columns),
-        list(zip(*columns.values(), strict=True)),
-        " ".join(list_caption_sentences(comparison)),
-        describe_value_warnings(shown_values, [comparison.headline]),
+        head=list(columns),
+        rows=list(zip(*columns.values(), strict=True)),
+        lead=" ".join(list_caption_sentences(comparison)),
+        after=describe_value_warnings(shown_values, [comparison.headline]),
     )
 
 
@@ -138,15 +133,22 @@ def _list_detail_columns(comparison: ComparisonResults) -> dict[str, list[str]]:
         for metric in comparison.top_level_names[1:]
         if get_metric_name(metric) == get_metric_name(comparison.headline)
     ]
-    # Per-class values of the headline metric or, if it has none, of the first metric that has.
-    candidates = map(comparison.list_class_values, (comparison.headline, *PER_CLASS_METRICS))
-    metrics_by_class = next(filter(None, candidates), {})
+    metrics_by_class = _choose_per_class_metrics(comparison)
     class_titles = {metric: _name_class_column(comparison, metric, label) for label, metric in metrics_by_class.items()}
     columns = {}
     for metric in (*class_titles, *headline_of_other_outputs):
         heading = name_with_arrow(comparison, metric, class_titles.get(metric, ""))
         columns[heading] = [number(row[metric].value) for row in comparison.rows_and_baselines]
     return columns
+
+
+def _choose_per_class_metrics(comparison: ComparisonResults) -> dict[str, str]:
+    """Return e.g. ``{"lv": "dice/lv"}``: for the headline metric or else for the first one that has class values."""
+    for metric in (comparison.headline, *PER_CLASS_METRICS):
+        metrics_by_class = comparison.list_class_values(metric)
+        if metrics_by_class:
+            return metrics_by_class
+    return {}
 
 
 def _list_cost_columns(comparison: ComparisonResults) -> dict[str, list[str]]:
@@ -168,26 +170,20 @@ def _name_class_column(comparison: ComparisonResults, metric: str, label: str) -
 
 def _summarise_cost(row: ComparisonRow) -> dict[str, float | None]:
     """Return the costs that papers usually report. If none was measured, return only the parameter count."""
-    parameters = row.cost.parameters if row.cost else row.trained.record.get("model", {}).get("parameters")
-    video_costs = {name: VIDEO_COLUMNS[name](row.cost) for name in ("GFLOP per frame", "frames/s")} if row.cost else {}
-    return video_costs if parameters is None else {"parameters, M": parameters / 1e6, **video_costs}
-
-
-def _describe_training(run: FinishedRun) -> dict[str, Any]:
-    """Return the published method of a run if it has one, its differences from that, and how long it was trained."""
-    method = run.record.get("method") or {}
-    return {
-        "method": f"{method['name']} ({method['source']})" if method else "",
-        "differences": method.get("without_origins", ()),
-        "steps": run.steps,
-        "minutes": run.record["seconds"] / 60 if "seconds" in run.record else None,
-        "clip": (run.info.frames, *run.info.size),
-    }
+    num_parameters = row.cost.parameters if row.cost else row.trained.record.get("model", {}).get("parameters")
+    costs: dict[str, float | None] = {}
+    if num_parameters is not None:
+        costs["parameters, M"] = num_parameters / 1e6
+    if row.cost:
+        for heading in ("GFLOP per frame", "frames/s"):
+            read_cost = VIDEO_COLUMNS[heading]
+            costs[heading] = read_cost(row.cost)
+    return costs
 
 
 def _tabulate_training(comparison: ComparisonResults) -> TextTable:
     """Return the table of how each row's first run was trained: its published method, clip shape and duration."""
-    trainings = {row.label: _describe_training(row.trained) for row in comparison.rows}
+    trainings = {row.label: describe_training(row.trained) for row in comparison.rows}
     cells = [
         [
             label,
@@ -198,98 +194,10 @@ def _tabulate_training(comparison: ComparisonResults) -> TextTable:
         ]
         for label, training in trainings.items()
     ]
-    differences = {label: training["differences"] for label, training in trainings.items() if training["method"]}
-    sentences = merge_row_phrases(differences, "Every row that has one")
+    deviations = {label: training["differences"] for label, training in trainings.items() if training["method"]}
+    sentences = merge_row_phrases(deviations, "Every row that has one")
     footnote = " ".join(["Differences from the method.", *sentences]) if sentences else ""
     has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].training_runs) > 1 for row in comparison.rows)
     lead = "These are the first runs. Other folds and seeds may differ in length." if has_seeds_or_folds else ""
     table = TextTable("Training", ["model", "published method", "clip", "steps", "minutes"], cells, lead, footnote)
     return drop_empty_columns(table, UNDEFINED)
-
-
-def list_csv_lines(comparison: ComparisonResults) -> list[dict[str, Any]]:
-    """Return a line with every number for each model and each trivial baseline."""
-    baselines = [{"model": row.label, **_get_defined_values(comparison, row)} for row in comparison.baselines.values()]
-    return [*(_flatten_row(comparison, row) for row in comparison.rows), *baselines]
-
-
-def _flatten_row(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, Any]:
-    """Return the CSV line of a row. A metric has several columns, such as ``dice``, ``dice:p`` and ``dice:p_holm``."""
-    training = _describe_training(row.trained)
-    line: dict[str, Any] = {
-        "model": row.name,
-        "version": row.trained.info.version,
-        "preset": row.trained.preset,
-        "seeds": " ".join(str(run.seed) for run in row.runs),
-        "no result": str(row.unbeaten_baseline or ""),
-        "method": training["method"],
-        "differences from the method": "; ".join(training["differences"]),
-        "steps": training["steps"],
-        "minutes": training["minutes"],
-    }
-    untrained = _read_untrained_scores(comparison, row)
-    for name, value in row.values.items():
-        line |= flatten_values(ResultRow(row.label, {name: value}))
-        line |= {f"{name}:deviation_over_seeds": value.deviation, f"{name}:patients": value.patients}
-        line[f"{name}:untrained"] = untrained.get(name)
-    for name, difference in row.differences.items():
-        line |= {
-            f"{name}:difference": difference.difference,
-            f"{name}:difference_low": difference.low,
-            f"{name}:difference_high": difference.high,
-            f"{name}:p": difference.p_value,
-            f"{name}:p_holm": difference.p_holm,
-        }
-    if row.cost is not None:
-        line |= {name: get_value(row.cost) for name, get_value in {**VIDEO_COLUMNS, **MEASURED_COLUMNS}.items()}
-        line["energy source"] = row.cost.energy.source
-        line |= {f"(estimated) {name}": get_value(row.cost) for name, get_value in ESTIMATED_COLUMNS.items()}
-    return line
-
-
-def _get_defined_values(comparison: ComparisonResults, baseline: ResultRow) -> dict[str, float]:
-    return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
-
-
-def _read_untrained_scores(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, float]:
-    """Return the metrics of the row's network before training, if they were recorded."""
-    untrained = read_baselines(row.runs[0].record).get("untrained")
-    return _get_defined_values(comparison, untrained) if untrained else {}
-
-
-def serialise_comparison(comparison: ComparisonResults) -> dict[str, Any]:
-    """Return the content of ``comparison.json``."""
-    return {
-        "entries": [_serialise_row(comparison, row) for row in comparison.rows],
-        "metrics": {name: comparison.is_higher_better(name) for name in comparison.names},
-        "main": comparison.top_level_names,
-        "baselines": {name: _get_defined_values(comparison, row) for name, row in comparison.baselines.items()},
-        "tasks": list(dict.fromkeys(output.task for output in comparison.outputs)),
-        "data": describe_data(comparison.first_run) | {"part": comparison.first_run.record.get("split")},
-        "notes": list(map(str, comparison.notes)),
-        "resamples": comparison.resamples,
-        "reference": comparison.reference,
-        "differing_settings": comparison.differing_settings,
-        "energy_caveat": ENERGY_CAVEAT,
-    }
-
-
-def _serialise_row(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, Any]:
-    trained = row.trained
-    return {
-        "label": row.name,
-        "model": trained.info.name,
-        "version": trained.info.version,
-        "preset": trained.preset,
-        "runs": [str(run.directory) for run in row.runs],
-        "seeds": [run.seed for run in row.runs],
-        "values": {
-            name: fields | {"deviation_over_seeds": row[name].deviation} for name, fields in row.to_dict().items()
-        },
-        "differences": {name: difference.to_dict() for name, difference in row.differences.items()},
-        "untrained": _read_untrained_scores(comparison, row),
-        "cost": asdict(row.cost) if row.cost else None,
-        "variant": trained.variant,
-        "training": _describe_training(trained),
-        "no_result": str(row.unbeaten_baseline or ""),
-    }

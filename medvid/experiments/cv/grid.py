@@ -30,8 +30,10 @@ FIXED_KEYS = {
     "model": "models are compared with medvid-run compare --models",
     "seed": "the best of several seeds is chance; medvid-run compare --seeds shows how much they differ",
 }
-"""Settings, or whole sections, that must be the same at every point, with the reason."""
+"""Settings that the user may not search over, with the reason that the error gives."""
 _FIXED_SECTIONS = ("dataset", "split", "evaluate")
+"""The entries of `FIXED_KEYS` that also cover every setting below them, such as ``split.seed``."""
+
 _EVALUATION_KEYS = ("metrics", "outputs", "evaluate.at", "evaluate.prompt", "dataset.*", "split.*")
 """Patterns of keys whose resolved value must be the same at every point. A preset may set them indirectly."""
 _MODEL_INPUT_KEYS = ("clip.size", "clip.fan_crop")
@@ -54,7 +56,7 @@ class GridPoint:
 
 @dataclass(frozen=True)
 class PointScore:
-    """The headline metric of a grid point on the validation cases: per fold (``of_folds``), and its mean."""
+    """The first metric of a grid point on the validation cases: per fold (``of_folds``), and its mean."""
 
     name: str
     settings: tuple[str, ...]
@@ -94,8 +96,8 @@ def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
 
 def _check_searchable(override: str, key: str, values: Sequence[str]) -> None:
     """Raise a `ConfigError` if a setting must be the same at every point, or if a value is empty or repeated."""
-    section = key.split(".")[0]
-    reason = FIXED_KEYS.get(key) or (FIXED_KEYS[section] if section in _FIXED_SECTIONS else "")
+    section = key.split(".")[0]  # "split" for split.seed
+    reason = FIXED_KEYS.get(section if section in _FIXED_SECTIONS else key)
     if reason:
         raise ConfigError(f"{override!r} cannot be searched over: {reason}. Give {key} one value, a list in brackets.")
     if "" in values or len(set(values)) < len(values):
@@ -152,7 +154,9 @@ def choose_point(scores: Mapping[GridPoint, PointScore]) -> GridPoint:
         DataError: there are several points and none has a value.
     """
     first_score = next(iter(scores.values()))
-    candidates = [point for point in scores if len(scores) == 1 or not math.isnan(scores[point].validation)]
+    if len(scores) == 1:
+        return next(iter(scores))
+    candidates = [point for point, score in scores.items() if not math.isnan(score.validation)]
     if not candidates:
         raise DataError(
             f"No point of the grid has a validation {first_score.metric} in every fold, so none can be chosen. Choose "

@@ -2,6 +2,10 @@
 
 The algorithm is that of scikit-learn's ``StratifiedGroupKFold``: groups are assigned one by one, those with the most
 uneven labels first, each to the fold that makes the labels most even over the folds.
+
+A *group* is usually a patient. Each of the N cases has one *stratum*, the label by which it is stratified, but may
+contain several *classes*, such as the structures in its masks. An *assignment* gives the fold that tests each case.
+`make_folds` is the entry point.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -30,51 +34,58 @@ _ANNOTATION_ADVICE = (
 def stratified_folds(
     groups: npt.ArrayLike, labels: npt.ArrayLike, num_folds: int, seed: int | None = None, weights: Floats | None = None
 ) -> Integers:
-    """Return the fold of each row [N]: no group in two folds, labels spread evenly.
+    """Return the fold of each case [N]: no group in two folds, labels spread evenly.
 
     With weights of 1 the result is that of scikit-learn 1.9's ``StratifiedGroupKFold(folds, shuffle=seed is not None,
     random_state=seed)``.
 
     Args:
-        groups: group of each row.
-        labels: label of each row.
+        groups: group of each case.
+        labels: stratum of each case.
         num_folds: number of folds.
         seed: shuffles the groups first, which breaks ties; with None they keep their order.
-        weights: weight of each row, [N].
+        weights: weight of each case, [N].
     """
-    group_names, group_indices = np.unique(np.asarray(groups), return_inverse=True)
-    classes, class_indices = np.unique(np.asarray(labels), return_inverse=True)
-    group_counts = np.zeros((len(group_names), len(classes)))
-    np.add.at(group_counts, (group_indices, class_indices), 1.0 if weights is None else weights)
-    order = np.arange(len(group_names))
+    group_names, group_of_case = np.unique(np.asarray(groups), return_inverse=True)
+    strata, stratum_of_case = np.unique(np.asarray(labels), return_inverse=True)
+    counts_by_group = np.zeros((len(group_names), len(strata)))
+    np.add.at(counts_by_group, (group_of_case, stratum_of_case), 1.0 if weights is None else weights)
+    total_counts = counts_by_group.sum(0)
+
+    counts_by_fold = np.zeros((num_folds, len(strata)))
+    fold_of_group = np.zeros(len(group_names), np.int64)
+    for group in _order_groups(counts_by_group, seed):
+        fold = _choose_fold(counts_by_group[group], counts_by_fold, total_counts)
+        counts_by_fold[fold] += counts_by_group[group]
+        fold_of_group[group] = fold
+    return fold_of_group[group_of_case]
+
+
+def _order_groups(counts_by_group: Floats, seed: int | None) -> Integers:
+    """Return the indices of the groups, those with the most uneven counts [groups,S] first. The seed breaks ties."""
+    order = np.arange(len(counts_by_group))
     if seed is not None:
         np.random.RandomState(seed).shuffle(order)
-    order = order[np.argsort(-np.std(group_counts[order], axis=1), kind="stable")]
-    class_totals = group_counts.sum(0)
-    fold_counts = np.zeros((num_folds, len(classes)))
-    fold_of_group = np.zeros(len(group_names), np.int64)
-    for group in order:
-        fold = _choose_fold(group_counts[group], fold_counts, class_totals)
-        fold_counts[fold] += group_counts[group]
-        fold_of_group[group] = fold
-    return fold_of_group[group_indices]
+    unevenness = np.std(counts_by_group[order], axis=1)
+    return order[np.argsort(-unevenness, kind="stable")]
 
 
-def _choose_fold(group_counts: Floats, fold_counts: Floats, class_totals: Floats) -> int:
-    """Return the fold in which a group makes the class fractions vary least over the folds; the smaller wins a tie.
+def _choose_fold(group_counts: Floats, counts_by_fold: Floats, total_counts: Floats) -> int:
+    """Return the fold in which a group spreads the S strata most evenly over the folds. The smaller fold wins a tie.
 
     Args:
-        group_counts: the group's number of rows of each class, [K].
-        fold_counts: those of each fold so far, [folds,K]. The group is added to each fold on trial, and removed again.
-        class_totals: those of all groups, [K].
+        group_counts: the group's number of cases in each stratum, [S].
+        counts_by_fold: those of each fold so far, [folds,S]. The group is added on trial, and removed again.
+        total_counts: those of all groups, [S].
     """
-    num_folds = len(fold_counts)
-    sizes = fold_counts.sum(1)
+    num_folds = len(counts_by_fold)
+    sizes = counts_by_fold.sum(1)
     spreads = []
     for fold in range(num_folds):
-        fold_counts[fold] += group_counts
-        spreads.append(float(np.mean(np.std(fold_counts / class_totals, axis=0))))
-        fold_counts[fold] -= group_counts
+        counts_by_fold[fold] += group_counts
+        fractions = counts_by_fold / total_counts  # the fraction of each stratum that each fold holds
+        spreads.append(float(np.mean(np.std(fractions, axis=0))))
+        counts_by_fold[fold] -= group_counts
     best = 0
     for fold in range(1, num_folds):
         wins_tie = np.isclose(spreads[fold], spreads[best]) and sizes[fold] < sizes[best]
@@ -101,7 +112,7 @@ def make_folds(
     Args:
         cases: the cases to divide.
         outputs: the outputs to predict.
-        contents: contents of each case, see `CaseContent.from_case`.
+        contents: the classes that each case contains.
         num_folds: number of folds.
         config: seed, fraction of validation groups, grouping, attempts.
         model_labelled: whether masks made by a model (pseudo-labels) are scored. If not, groups that have only such
@@ -116,29 +127,34 @@ def make_folds(
     if num_folds < 2:
         raise ConfigError(f"{spell_option('folds')} {num_folds} cannot be used: it must be at least 2.")
     is_training_only = _find_training_only(cases, num_folds, config, model_labelled, seen_ids)
-    training_only = tuple(case.case_id for case in compress(cases, is_training_only))
-    cases = list(compress(cases, ~is_training_only))
-    contents = list(compress(contents, ~is_training_only))
-    if not cases and training_only:
+    training_only_ids = tuple(case.case_id for case in compress(cases, is_training_only))
+    testable_cases = list(compress(cases, ~is_training_only))
+    testable_contents = list(compress(contents, ~is_training_only))
+    if not testable_cases and training_only_ids:
         raise DataError(f"Only cases that are held out have annotated masks. {_ANNOTATION_ADVICE}")
-    pool = PatientPool.from_cases(cases, outputs, contents, config)
-    require_groups(pool.groups, num_folds, config, _ANNOTATION_ADVICE if training_only else "")
+
+    pool = PatientPool.from_cases(testable_cases, outputs, testable_contents, config)  # their groups, strata, classes
+    require_groups(pool.groups, num_folds, config, _ANNOTATION_ADVICE if training_only_ids else "")
     assignment = _find_best_assignment(pool, num_folds, config)
-    ids = np.array([case.case_id for case in cases])
-    test_masks = [assignment == fold for fold in range(num_folds)]
+
+    ids = np.array([case.case_id for case in testable_cases])
+    is_tested_by_fold = [assignment == fold for fold in range(num_folds)]
     return Folds(
-        test=tuple(tuple(ids[is_tested].tolist()) for is_tested in test_masks),
-        val=sample_validation_ids(pool, cases, test_masks),
+        test=tuple(tuple(ids[is_tested].tolist()) for is_tested in is_tested_by_fold),
+        val=sample_validation_ids(pool, testable_cases, is_tested_by_fold),
         made_with={"folds": num_folds, **get_fold_settings(config)},
         imbalance=pool.imbalance(assignment),
-        training_only=training_only,
+        training_only=training_only_ids,
     )
 
 
 def _find_training_only(
     cases: Sequence[Case], num_folds: int, config: SplitConfig, model_labelled: bool, seen_ids: Collection[str]
 ) -> Bools:
-    """Return which cases no fold may test, [N]. `make_folds` explains the arguments."""
+    """Return which cases no fold may test, [N]: *unscorable* ones, which have only pseudo-labels, and *seen* ones.
+
+    Seen cases are tested after all if too few other patients remain, and ``split.keep_shared`` allows it.
+    """
     has_only_pseudo_labels = PatientPool.find_training_only(cases, config)
     is_unscorable: Bools = has_only_pseudo_labels & (not model_labelled)
     if not seen_ids:
@@ -164,8 +180,9 @@ def _find_best_assignment(pool: PatientPool, num_folds: int, config: SplitConfig
         missing_from_train, missing_from_test = _count_missing_classes(assignment, pool.has_class)
         return missing_from_train, missing_from_test, pool.imbalance(assignment)
 
-    seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
-    candidates = [stratified_folds(pool.groups, pool.strata, num_folds, seed, pool.weights) for seed in seeds or [None]]
+    is_shuffled = config.attempts > 0
+    seeds: Sequence[int | None] = range(config.seed, config.seed + config.attempts) if is_shuffled else [None]
+    candidates = [stratified_folds(pool.groups, pool.strata, num_folds, seed, pool.weights) for seed in seeds]
     return min(candidates, key=compute_cost)
 
 
@@ -194,22 +211,26 @@ def check_classes(
 ) -> None:
     """Check that the training split of every fold has every class of the data, except the ``exempt`` ones.
 
+    ``contents`` has the classes of each case by its id. ``source`` names the folds in the error.
+
     Raises:
         DataError: naming fold and class.
     """
     for fold, missing in find_missing_classes(folds, contents, "train").items():
         if exempt.issuperset(missing):
             continue
-        label = next(name for name in missing if name not in exempt)
+        class_name = next(name for name in missing if name not in exempt)
         held_out = set(folds.held_out)
         cases_with_class = [
-            name for name, content in contents.items() if label in content.classes and name not in held_out
+            case_id
+            for case_id, content in contents.items()
+            if class_name in content.classes and case_id not in held_out
         ]
         advice = (
             "Move those of one patient to another fold or out of 'val', or add" if len(cases_with_class) > 1 else "Add"
         )
         raise DataError(
-            f"{source}: no training case of fold {fold} holds {label} (cases that do: "
+            f"{source}: no training case of fold {fold} holds {class_name} (cases that do: "
             f"{join_truncated(cases_with_class)}). {advice} patients who have it, or leave the class out."
         )
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from markupsafe import Markup
 
 from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
-from medvid.experiments.cv import tables
+from medvid.experiments.cv import result_files, tables
 from medvid.experiments.cv.pooled import CrossValidation
 from medvid.experiments.presentation import log_table, log_warnings, plot_intervals
 from medvid.formatting import metric_name, number
@@ -31,13 +31,13 @@ from medvid_core.tasks import task_of
 def write_cv(result: CrossValidation) -> None:
     """Write ``cv.json``, ``.csv``, ``.md`` and ``.html``, and the tables of cases, patients and confusions."""
     out = result.joined.directory
-    write_rows(out / "cv.csv", tables.list_csv_lines(result))
+    write_rows(out / "cv.csv", result_files.list_csv_lines(result))
     write_rows(out / StoredRun.CASES, list(result.joined.rows.values()))
     _write_patients(result)
     write_measurements(out, result.measurements)
     _write_confusions(result)
     _write_pages(result)
-    write_json(out / StoredRun.CV, tables.serialise_cv(result))  # last: it marks the cross-validation as complete
+    write_json(out / StoredRun.CV, result_files.serialise_cv(result))  # last: it marks the cross-validation as complete
 
 
 def _write_patients(result: CrossValidation) -> None:

@@ -1,23 +1,26 @@
-"""The tables of a cross-validation, both for display and as the content of ``cv.csv`` and ``cv.json``.
+"""The tables that display the results of a cross-validation.
 
-Each `TextTable` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). *Pooled* results are
-computed once over the test cases of all folds. A *shortcut* is a metadata column, such as the scanner, that predicts
-the label without the video; a *rival* is such a column scored as a baseline.
+Terms:
+    pooled: computed once over the test cases of all folds.
+    shortcut: a metadata column, such as the scanner, that predicts the label without the video.
+    rival: such a column, scored as a baseline.
+    grid: the combinations of hyperparameters that were tried; each is a *point*.
+    top-level name: a metric such as ``dice``, as opposed to a sub-value such as ``dice/lv``.
+
+Of a `CrossValidation`, ``folds.rows`` has the results of each trained fold, ``joined`` is these folds merged into one
+run, and ``division`` assigns the cases to folds. A `TextTable` takes a title, the column names, the cells, a ``lead``
+(the text above it) and an ``after`` (the footnote).
 """
 
 import math
 from collections.abc import Callable
-from dataclasses import asdict
-from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.shortcuts.find import list_shortcut_warnings
 from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.decisions import ClassResult
-from medvid.evaluation.results import read_baselines, read_row
 from medvid.experiments.cv.confusions import Confusion
-from medvid.experiments.cv.pooled import FOLD_BASELINES, CrossValidation, FoldResult
-from medvid.experiments.presentation import describe_data
+from medvid.experiments.cv.pooled import CrossValidation, FinalModel, FoldResult
 from medvid.formatting import UNDEFINED, format_with_deviation, format_with_interval, metric_name, number
 from medvid.prediction.loading import combine_initial_weights
 from medvid.reports.breakdown import tabulate_breakdown
@@ -26,7 +29,6 @@ from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
     describe_cases,
     describe_value_warnings,
-    flatten_values,
     name_with_arrow,
     tabulate_metrics,
     tabulate_rows,
@@ -66,7 +68,10 @@ def list_result_tables(result: CrossValidation) -> list[TextTable]:
     )
     if result.per_patient.values:
         lead += " Per patient: the mean probability, number or value of a patient's cases; every patient counts once."
-    lead = " ".join(filter(None, [lead, *(task_of(output).about_positive(output) for output in result.outputs)]))
+    for output in result.outputs:
+        which_class_is_positive = task_of(output).about_positive(output)  # a sentence, or empty
+        if which_class_is_positive:
+            lead += f" {which_class_is_positive}"
     warnings = describe_value_warnings([row.values for row in result.rows], result.top_level_names)
     rivals = [_tabulate_rivals(result)] if result.rivals else []
     return [
@@ -83,22 +88,21 @@ def list_detail_tables(result: CrossValidation) -> list[TextTable]:
     tables.append(_tabulate_folds(result))
     if result.grid:
         tables.append(_tabulate_grid(result))
-    if final := result.final:
-        lead = (
-            "Trained on the cases of all folds, without validation; the last weights are kept. It has no result of its "
-            "own."
-        )
-        row = [final.run, str(final.epochs), final.reason]
-        tables.append(TextTable("Final model", ["run", "epochs", "reason for this number"], [row], lead))
-    if detail_metrics := [
-        name for name in result.names if name not in result.top_level_names and not result.is_redundant(name)
-    ]:
-        tables.append(
-            tabulate_metrics(
-                result, detail_metrics, "Parts of the metrics", "The metrics by class, number or threshold."
-            )
-        )
+    if result.final:
+        tables.append(_tabulate_final_model(result.final))
+    sub_values = [name for name in result.names if name not in result.top_level_names and not result.is_redundant(name)]
+    if sub_values:
+        lead = "The metrics by class, number or threshold."
+        tables.append(tabulate_metrics(result, sub_values, "Parts of the metrics", lead))
     return tables
+
+
+def _tabulate_final_model(final: FinalModel) -> TextTable:
+    lead = (
+        "Trained on the cases of all folds, without validation; the last weights are kept. It has no result of its own."
+    )
+    row = [final.run, str(final.epochs), final.reason]
+    return TextTable("Final model", ["run", "epochs", "reason for this number"], [row], lead)
 
 
 def describe_unbeaten_rivals(result: CrossValidation) -> str:
@@ -111,40 +115,44 @@ def describe_unbeaten_rivals(result: CrossValidation) -> str:
 
 def _tabulate_rivals(result: CrossValidation) -> TextTable:
     """Return the table that compares the model with baselines that predict from one metadata column ("rivals")."""
-    rows = [
-        [
-            rival.column,
-            name_with_arrow(result, rival.metric),
-            format_with_interval(rival.value.value, rival.value.low, rival.value.high),
-            number(result.pooled[rival.metric].value),
-            format_with_interval(rival.lead.value, rival.lead.low, rival.lead.high),
-        ]
-        for rival in result.rivals
-    ]
+    rows = []
+    for rival in result.rivals:
+        column_alone = rival.value
+        model_minus_column = rival.lead
+        rows.append(
+            [
+                rival.column,
+                name_with_arrow(result, rival.metric),
+                format_with_interval(column_alone.value, column_alone.low, column_alone.high),
+                number(result.pooled[rival.metric].value),
+                format_with_interval(model_minus_column.value, model_minus_column.low, model_minus_column.high),
+            ]
+        )
     head = ["column", "metric", "column alone", "model", "model minus column"]
     lead = "A column predicts each fold's test cases from the other cases. Pooled, with 95 % intervals over patients."
     return TextTable("Baselines that never see the video", head, rows, lead, describe_unbeaten_rivals(result))
 
 
 def _tabulate_classes(confusion: Confusion) -> TextTable:
+    """Return a line for each class of an output. ``confusion.unit`` says what is counted, such as pixels."""
     columns: dict[str, Callable[[ClassResult], str]] = {
-        "class": lambda result: result.name,
-        "frames that contain it": lambda result: f"{result.frames:,}",
-        f"true {confusion.unit}": lambda result: f"{result.count:,}",
-        "precision": lambda result: number(result.precision),
-        "recall": lambda result: number(result.recall),
-        "specificity": lambda result: number(result.specificity),
-        "F1": lambda result: number(result.f1),
-        "AUROC": lambda result: number(result.auroc),
+        "class": lambda scores: scores.name,
+        "frames that contain it": lambda scores: f"{scores.frames:,}",
+        f"true {confusion.unit}": lambda scores: f"{scores.count:,}",
+        "precision": lambda scores: number(scores.precision),
+        "recall": lambda scores: number(scores.recall),
+        "specificity": lambda scores: number(scores.specificity),
+        "F1": lambda scores: number(scores.f1),
+        "AUROC": lambda scores: number(scores.auroc),
     }
-    if all(math.isnan(result.auroc) for result in confusion.results):
+    if all(math.isnan(scores.auroc) for scores in confusion.results):
         del columns["AUROC"]
     lead = "Pooled over folds; in each row the named class is positive."
     if confusion.unit == "pixels":
         lead += " All annotated pixels of all cases together: F1 is then the Dice of the whole data set."
     else:
         del columns["frames that contain it"]
-    rows = [[format_cell(result) for format_cell in columns.values()] for result in confusion.results]
+    rows = [[format_cell(scores) for format_cell in columns.values()] for scores in confusion.results]
     return TextTable(f"Classes of {confusion.output.name}, {confusion.unit}", list(columns), rows, lead)
 
 
@@ -190,89 +198,3 @@ def _tabulate_grid(result: CrossValidation) -> TextTable:
     )
     head = ["settings", f"validation {metric}, mean", *(fold.label for fold in result.folds.rows)]
     return TextTable("Grid", head, rows, lead, after)
-
-
-def list_csv_lines(result: CrossValidation) -> list[dict[str, Any]]:
-    """Return a line for each fold, then pooled, per patient, and mean and standard deviation over folds."""
-    lines = []
-    for fold in result.folds.rows:
-        recorded = read_row("", fold.run.record.get("results") or {})
-        scores = flatten_values(fold) | {name: recorded[name].value for name in result.names}
-        lines.append({"of": fold.label, **_describe_fold(result, fold.run), **scores})
-    for row in (result.pooled, result.per_patient):
-        if row.values:
-            lines.append({"of": row.label, "cases": result.cases, "patients": result.patients, **flatten_values(row)})
-    lines.append({"of": "mean over folds", **{name: result.over_folds[name].value for name in result.names}})
-    lines.append({"of": "deviation over folds", **{name: result.over_folds[name].deviation for name in result.names}})
-    return lines
-
-
-def _describe_fold(result: CrossValidation, run: FinishedRun) -> dict[str, Any]:
-    return {
-        "run": locate_run(result, run),
-        "cases": len(run.rows),
-        "patients": run.patients,
-        "best_epoch": run.best_epoch,
-        "validation": run.best_validation_score,
-    }
-
-
-def serialise_cv(result: CrossValidation) -> dict[str, Any]:
-    """Return the content of ``cv.json``."""
-    joined = result.joined
-    means = {name: result.over_folds[name] for name in result.names}
-    return {
-        "model": joined.info.name,
-        "version": joined.info.version,
-        "preset": joined.preset,
-        "data": describe_data(joined) | {"held_out": len(result.division.held_out)},
-        "outputs": list(map(asdict, result.outputs)),
-        "folds": [{"fold": number, **_serialise_fold(result, fold)} for number, fold in enumerate(result.folds.rows)],
-        "of": len(result.division.test),
-        "imbalance": result.division.imbalance,
-        "metrics": {name: result.is_higher_better(name) for name in result.names},
-        "main": result.top_level_names,
-        "pooled": result.pooled.to_dict(),
-        "per_patient": result.per_patient.to_dict(),
-        "runs": [locate_run(result, run) for run in joined.folds],
-        "notes": list(map(str, result.notes)),
-        "resamples": result.resamples,
-        "grid": list(map(asdict, result.grid)),
-        "chosen": result.chosen,
-        "final": asdict(result.final) if result.final else None,
-        "weights": name_weights(result),
-        "measurements": list(map(asdict, result.measurements)),
-        "shortcuts": list(map(asdict, result.shortcuts)),
-        "rivals": [
-            asdict(rival) | {"value": rival.value.to_dict(), "lead": rival.lead.to_dict()} for rival in result.rivals
-        ],
-        "variant": joined.variant,
-        "method": joined.record.get("method", {}),
-        "warnings": list_warnings(result),
-        "over_folds": {name: {"mean": mean.value, "deviation": mean.deviation} for name, mean in means.items()},
-        "classes": list(map(_serialise_confusion, result.confusions)),
-    }
-
-
-def _serialise_fold(result: CrossValidation, fold: FoldResult) -> dict[str, Any]:
-    record = fold.run.record
-    baselines = {name: row.numbers for name, row in read_baselines(record).items() if name in FOLD_BASELINES}
-    return {
-        **_describe_fold(result, fold.run),
-        "values": record.get("results") or {},
-        "intervals": fold.to_dict(),
-        "constant": baselines.pop("constant", {}),
-        "baselines": baselines,
-        "live": record.get("live") or {},
-    }
-
-
-def _serialise_confusion(confusion: Confusion) -> dict[str, Any]:
-    return {
-        "output": confusion.output.name,
-        "counted": confusion.unit,
-        "classes": confusion.names,
-        "positive": task_of(confusion.output).about_positive(confusion.output),
-        "confusion": None if confusion.counts is None else confusion.counts.tolist(),
-        "results": list(map(asdict, confusion.results)),
-    }

@@ -102,7 +102,7 @@ def test_a_run_resumes_bit_for_bit_in_training_and_in_fitting(medvid, operations
         patch.setattr(loop, "train_step", kill_third_step)
         medvid("--out", tmp_path / "cut", *words)
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
-        patch.setattr(decoder_tuning, "_evaluate_mamba", kill)
+        patch.setattr(decoder_tuning, "_train_mamba_unless_harmful", kill)
         medvid("train", "--resume", tmp_path / "cut")
     medvid("train", "--resume", tmp_path / "cut")
     assert read_weights(tmp_path / "cut")["decoders.is_fitted"]

@@ -11,6 +11,11 @@ label ``benign`` or ``malignant``:
 | ``ward`` | 3, 7 | no, however well it agrees |
 | ``biopsy_site`` | B, M | no: the name describes an origin |
 
+A *shortcut* is a column of metadata that predicts the label, though it should not. An *output* is one thing that the
+model predicts, and a *target* is its true value in a case. ``output.classes`` names its classes or, in a regression,
+its numbers. The functions ``…_key`` normalise spellings: `name_key` ignores case and separators, `term_key` also
+resolves synonyms, and `number_key` also drops a unit.
+
 The cells of a column are texts, one per case; "" is an empty cell. "Bands" are ranges of a number, as when an
 ejection fraction is divided into reduced and normal.
 """
@@ -41,6 +46,10 @@ _ORIGIN_WORDS = {
 }
 """A column with one of these words in its name describes where a video comes from, whatever its cells hold."""
 
+_CAMEL_CASE_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")  # is|Malignant
+_LETTERS = re.compile(r"[^\W\d_]+")
+_PLURAL_ENDING = re.compile(r"(?<=ss)es$|(?<=\w[^\Wsiu])s$")  # class|es and label|s, but not diagnosis or status
+
 _BOOLEAN_CODES = dict.fromkeys(("yes", "y", "true"), "1") | dict.fromkeys(("no", "n", "false"), "0")
 _TYPO_FRACTION = 0.1
 """The fraction of cells that may depart from a rule, since people type them."""
@@ -55,7 +64,8 @@ _ROUNDING_TOLERANCE = 0.1
 """How far a rounded copy of a number may lie from it, in standard deviations."""
 
 _REMEASUREMENT_TOLERANCE = 1.5
-"""The same limit for a second measurement. Guessing the mean would reach 1.64 for nine in ten normal values."""
+"""The same limit for a second measurement. It rejects a constant: for normally distributed targets, the 90th
+percentile of the distance from their mean is 1.64 standard deviations."""
 
 
 def find_annotation_columns(
@@ -92,7 +102,8 @@ def _find_columns_by_content(
 ) -> set[str]:
     """Return the columns whose cells restate an output's targets, in the cases where both are known."""
     num_targets = len(output.classes) if output.task in ("regression", "multilabel") else 1
-    targets = np.array([np.broadcast_to(case.targets.get(output.name, np.nan), num_targets) for case in cases], float)
+    values_by_case = [case.targets.get(output.name, np.nan) for case in cases]
+    targets = np.array([np.broadcast_to(values, num_targets) for values in values_by_case], float)  # NaN if unknown
     is_labelled = ~np.isnan(targets).all(1)
     restating_columns = set()
     for name, cells in columns.items():
@@ -112,9 +123,8 @@ def _find_columns_by_content(
 
 def _split_words(name: str) -> list[str]:
     """Return the words of ``Reader2_labels`` or ``isMalignant``, in lower case and in the singular."""
-    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).casefold())
-    # Drop a plural ending: "classes" → "class" and "labels" → "label", but "diagnosis" and "status" stay.
-    return [re.sub(r"(?<=ss)es$|(?<=\w[^\Wsiu])s$", "", word) for word in words]
+    spaced_name = _CAMEL_CASE_BOUNDARY.sub(" ", name)
+    return [_PLURAL_ENDING.sub("", word) for word in _LETTERS.findall(spaced_name.casefold())]
 
 
 def _is_origin_name(name: str) -> bool:
@@ -131,12 +141,18 @@ def _is_measurement_name(name: str) -> bool:
 def _is_annotation_name(name: str, output: OutputSpec) -> bool:
     """Whether a column's name holds a word for an annotation, or the name of the output or of one of its classes."""
     words = set(map(term_key, _split_words(name)))
-    for target_name in (output.name, *output.classes):
-        target_words = set(map(term_key, _split_words(target_name)))
-        contains_all_words = bool(target_words) and target_words <= words
-        if number_key(target_name) in words or (contains_all_words and not _is_generic_class_name(target_name)):
-            return True
+    if any(_mentions_target(words, target_name) for target_name in (output.name, *output.classes)):
+        return True
     return not _ANNOTATION_WORDS.isdisjoint(words)
+
+
+def _mentions_target(column_words: set[str], target_name: str) -> bool:
+    """Whether the words of a column's name contain the name of a target, as one term or word by word."""
+    if number_key(target_name) in column_words:
+        return True
+    target_words = set(map(term_key, _split_words(target_name)))
+    contains_all_words = bool(target_words) and target_words <= column_words
+    return contains_all_words and not _is_generic_class_name(target_name)
 
 
 def _is_generic_class_name(name: str) -> bool:
@@ -151,7 +167,10 @@ def _normalise_class(text: str) -> str:
 
 
 def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec, has_annotation_name: bool) -> bool:
-    """Whether cells [N] restate classes [N,1] or the labels [N,K] of a multilabel task."""
+    """Whether cells [N] restate classes [N,1] or the labels [N,K] of a multilabel task.
+
+    They do if they are (1) an exact copy, (2) a second reading in the same classes, or (3) a code or a score for them.
+    """
     class_keys = list(map(_normalise_class, output.classes))
     if output.task == "multilabel":
         true_classes = [frozenset(class_keys[index] for index in np.flatnonzero(row == 1)) for row in targets]
@@ -159,13 +178,17 @@ def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec,
         true_classes = [frozenset([class_keys[int(index)]]) for index in targets[:, 0]]
     classes_by_cell = {cell: _read_classes(cell, class_keys) for cell in set(cells)}
     cell_classes = [classes_by_cell[cell] for cell in cells]
-    if cell_classes == true_classes:  # an exact copy
+
+    # 1. An exact copy.
+    if cell_classes == true_classes:
         return True
 
-    # Generic class names, such as 0 and 1, might occur in any column, and need the support of the column's name.
+    # 2. A second reading. Any column might hold generic class names, such as 0 and 1; then its name must fit too.
     has_specific_classes = not all(map(_is_generic_class_name, output.classes))
     if _is_second_reading(cell_classes, class_keys) and (has_annotation_name or has_specific_classes):
         return True
+
+    # 3. A code or a score.
     return has_annotation_name and _encodes_classes(cells, true_classes)
 
 
@@ -187,7 +210,10 @@ def _encodes_classes(cells: Sequence[str], true_classes: Sequence[frozenset[str]
 
 def _are_categories(cells: Sequence[str], numbers: Floats | None) -> bool:
     """Whether cells are texts, or numbers that recur. Numbers that differ in every case would determine anything."""
-    return numbers is None or len(set(cells)) <= math.sqrt(len(cells)) + 1
+    if numbers is None:
+        return True
+    max_distinct_values = math.sqrt(len(cells)) + 1
+    return len(set(cells)) <= max_distinct_values
 
 
 def _read_classes(cell: str, keys: Sequence[str]) -> frozenset[str]:
@@ -215,32 +241,36 @@ def _restates_numbers(cells: Sequence[str], targets: Floats, has_annotation_name
 
 def _compute_copy_error(numbers: Floats, true: Floats) -> float:
     """Return the absolute error that only typos exceed, for the unit conversion that fits best."""
-    return float(min(np.quantile(np.abs(scale * numbers - true), 1 - _TYPO_FRACTION) for scale in _UNIT_FACTORS))
+    errors_by_unit = [np.abs(factor * numbers - true) for factor in _UNIT_FACTORS]
+    return float(min(np.quantile(errors, 1 - _TYPO_FRACTION) for errors in errors_by_unit))
 
 
 def _determines(first: Sequence[Hashable], second: Sequence[Hashable]) -> bool:
     """Return whether each value of the first column implies one value of the second, apart from typos.
 
-    The second is predicted by its majority within each value of the first. That must leave at most `_TYPO_FRACTION` of
-    the errors that its overall majority makes.
+    Two ways to guess the second column are compared: a lookup table, which maps each value of the first column to its
+    most frequent partner, and a constant. The table may make at most `_TYPO_FRACTION` of the constant's errors.
     """
-    majority_counts: dict[Hashable, int] = {}
+    majority_counts: dict[Hashable, int] = {}  # for each value of the first column, the table's correct guesses
     for (value, _), count in Counter(zip(first, second, strict=True)).items():
         majority_counts[value] = max(count, majority_counts.get(value, 0))
-    num_errors = len(second) - sum(majority_counts.values())
+    num_errors_of_table = len(second) - sum(majority_counts.values())
     num_errors_of_constant = len(second) - max(Counter(second).values())
-    return num_errors <= _TYPO_FRACTION * num_errors_of_constant
+    return num_errors_of_table <= _TYPO_FRACTION * num_errors_of_constant
 
 
 def _are_bands(categories: Iterable[Hashable], numbers: Floats) -> bool:
     """Return whether categories [N] result from thresholding numbers [N], apart from typos.
 
     If they do, sorting the cases by their number gives the same sequence of categories as sorting them by the mean
-    number of their category.
+    number of their category. For example, low at 30, 35 and high at 55, 60 give low, low, high, high both ways. With
+    low at 30, 55 and high at 35, 60, sorting by number gives low, high, low, high.
     """
-    codes: dict[Hashable, int] = {}
-    band_indices = np.array([codes.setdefault(category, len(codes)) for category in categories])
+    category_of_case = list(categories)
+    index_by_category = {category: index for index, category in enumerate(dict.fromkeys(category_of_case))}
+    band_indices = np.array([index_by_category[category] for category in category_of_case])
     band_means = np.bincount(band_indices, weights=numbers) / np.bincount(band_indices)
     sorted_by_number = band_indices[np.argsort(numbers, kind="stable")]
-    sorted_by_band_mean = band_indices[np.lexsort((band_indices, band_means[band_indices]))]
+    order_by_band_mean = np.lexsort((band_indices, band_means[band_indices]))  # the index breaks ties between bands
+    sorted_by_band_mean = band_indices[order_by_band_mean]
     return _determines(sorted_by_band_mean.tolist(), sorted_by_number.tolist())
