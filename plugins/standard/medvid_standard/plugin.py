@@ -154,10 +154,10 @@ def medvid_baselines() -> list[BaselineSpec]:
     baselines = {
         "constant": ("trivial:constant", "The same prediction for every video: the best fit to the training cases."),
         "position": ("position:build_position", "The class that is usual at a frame's relative position."),
-        "carry-forward": ("trivial:carry_forward", "The last of the numbers measured before."),
-        "trend": ("trivial:trend", "The straight line through the numbers measured before, extrapolated."),
+        "carry-forward": ("history:carry_forward", "The last of the numbers measured before."),
+        "trend": ("history:trend", "The straight line through the numbers measured before, extrapolated."),
         "mixed-model": (
-            "trivial:mixed_model",
+            "history:mixed_model",
             "What a linear mixed model, fitted to the training patients, expects from the numbers measured before.",
         ),
     }

@@ -1,8 +1,14 @@
 """The registry of annotation formats, and the search for annotation files in folders and zip archives.
 
-Files are found in three steps, each more costly than the last: `iter_candidate_files` selects them by name,
-`iter_annotation_files` recognises their format from their first bytes or their JSON keys, and `read_annotation_file`
-parses them with the module of that format.
+Files are found in three steps, each more costly than the last:
+
+1. `iter_candidate_files` selects files by their names.
+2. `iter_annotation_files` recognises the format of each from its *head*. The head is the first `HEAD_BYTES` of the
+   file. For JSON, in which one long outline could fill those, it is the keys instead: ``"images":"annotations":``.
+3. `read_annotation_file` parses a file with the module of its format.
+
+Zip archives are read in place. An archive that might unpack to too much data is *refused*: opening any of its members
+raises a `DataError`.
 """
 
 import importlib
@@ -12,7 +18,7 @@ import zipfile
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO, Protocol, cast
@@ -38,9 +44,10 @@ The ending ``""`` stands for files without a known one, as DICOM files often are
 HEAD_BYTES = 65536
 
 _TEXT_SUFFIXES = (".json", ".xml")
-_MAX_KEYS = 10_000  # no format of annotations has nearly so many different ones
-_KEY = re.compile(rb'"[A-Za-z_]{1,24}"\s*:')
-_UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
+_MAX_JSON_KEYS = 10_000  # no format of annotations has nearly so many different ones
+_JSON_KEY = re.compile(rb'"[A-Za-z_]{1,24}"\s*:')  # such as "image_id":
+_BLOCK_OVERLAP_BYTES = 100  # searched again with the next block, in case a key spans both
+_READ_ERRORS = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
 
 
 @dataclass(frozen=True)
@@ -57,14 +64,26 @@ class AnnotationFile:
 
     @contextmanager
     def open(self) -> Iterator[IO[bytes]]:
-        """Open it for reading. DataError: it or its archive is past a limit."""
-        with zipfile.ZipFile(self.path) if self.member else nullcontext() as archive:
-            size = archive.getinfo(self.member).file_size if archive else self.path.stat().st_size
-            limits.check_bytes(str(self), size, limits.ANNOTATION_BYTES, "Export fewer videos into each file.")
-            if archive and (excess := _explain_archive_refusal(archive)):
-                raise DataError(f"{self.path} {excess}. Unpack it.")
-            with archive.open(self.member) if archive else self.path.open("rb") as stream:
+        """Open the file for reading.
+
+        Raises:
+            DataError: the file is too large, or its archive is refused.
+        """
+        if not self.member:
+            self._check_size(self.path.stat().st_size)
+            with self.path.open("rb") as stream:
                 yield stream
+            return
+        with zipfile.ZipFile(self.path) as archive:
+            self._check_size(archive.getinfo(self.member).file_size)
+            refusal = _explain_archive_refusal(archive)
+            if refusal:
+                raise DataError(f"{self.path} {refusal}. Unpack it.")
+            with archive.open(self.member) as stream:
+                yield stream
+
+    def _check_size(self, num_bytes: int) -> None:
+        limits.check_bytes(str(self), num_bytes, limits.ANNOTATION_BYTES, "Export fewer videos into each file.")
 
     def __str__(self) -> str:
         return f"{self.path}/{self.member}" if self.member else str(self.path)
@@ -76,7 +95,7 @@ def report_damage_in(file: AnnotationFile, location: str = "") -> Iterator[None]
     try:
         yield
     except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, OSError) as error:
-        raise_if_unavailable(error, str(file))
+        raise_if_unavailable(error, str(file))  # a failure of the storage is no damage to the file
         cause = f"{error} is missing" if isinstance(error, KeyError) else str(error).rstrip(".")
         at_location = f" at {location}" if location else ""
         raise DataError(
@@ -88,10 +107,7 @@ class FormatReader(Protocol):
     """The interface of a format's module. It imports its library only when it reads."""
 
     def recognises(self, file: AnnotationFile, head: bytes) -> bool:
-        """Whether a file with one of its endings is in this format, given its first `HEAD_BYTES`; never raises.
-
-        Of a longer JSON file, ``head`` may instead hold the keys that have been read so far.
-        """
+        """Whether a file with one of this format's endings is in this format, given its head; never raises."""
 
     def read(self, file: AnnotationFile) -> Iterable[VideoAnnotation]:
         """Return an annotation for each video or image that the file names.
@@ -121,31 +137,45 @@ def iter_candidate_files(folder: Path, *, recursive: bool = True, include_output
     pending_folders = deque([folder])
     visited = {folder.resolve()}
     while pending_folders:
-        current = pending_folders.popleft()
-        try:
-            if not include_outputs and is_output_folder(current):
-                continue
-            with os.scandir(current) as listing:
-                entries = [entry for entry in listing if not entry.name.startswith(".")]
-        except OSError:  # reported when the videos are listed
-            continue
-        for entry in sorted(entries, key=lambda entry: entry.name):
-            if not entry.is_dir():
-                if entry.name.lower().endswith(".zip") or _list_possible_formats(entry.name):
-                    yield Path(entry.path)
-            elif recursive and (real_path := Path(entry.path).resolve()) not in visited:
-                visited.add(real_path)
-                pending_folders.append(Path(entry.path))
+        for entry in _list_visible_entries(pending_folders.popleft(), include_outputs):
+            path = Path(entry.path)
+            if entry.is_dir():
+                if not recursive:
+                    continue
+                real_path = path.resolve()
+                if real_path not in visited:
+                    visited.add(real_path)
+                    pending_folders.append(path)
+            elif entry.name.lower().endswith(".zip") or _list_possible_formats(entry.name):
+                yield path
 
 
-def _list_possible_formats(name: str) -> list[str]:
-    """Return the formats that a file of this name may have."""
-    by_suffix = [
-        format_name for format_name, suffixes in FORMATS.items() if name.lower().endswith(tuple(filter(None, suffixes)))
+def _list_visible_entries(folder: Path, include_outputs: bool) -> list[os.DirEntry[str]]:
+    """Return the entries of a folder that are not hidden, sorted by name; none if the folder is to be skipped."""
+    try:
+        if not include_outputs and is_output_folder(folder):
+            return []
+        with os.scandir(folder) as listing:
+            entries = [entry for entry in listing if not entry.name.startswith(".")]
+    except OSError:  # reported when the videos are listed
+        return []
+    return sorted(entries, key=lambda entry: entry.name)
+
+
+def _list_possible_formats(file_name: str) -> list[str]:
+    """Return the formats that a file may have: ``a.xml`` → cvat; ``IM0001`` → dicom_seg; ``a.mp4`` → none."""
+    lower_name = file_name.lower()
+    formats_with_this_ending = [
+        format_name
+        for format_name, endings in FORMATS.items()
+        if any(lower_name.endswith(ending) for ending in endings if ending != "")
     ]
-    if by_suffix:
-        return by_suffix
-    return [format_name for format_name, suffixes in FORMATS.items() if "" in suffixes and not reader_by_name(name)]
+    if formats_with_this_ending:
+        return formats_with_this_ending
+    has_media_ending = bool(reader_by_name(file_name))
+    if has_media_ending:
+        return []
+    return [format_name for format_name, endings in FORMATS.items() if "" in endings]
 
 
 def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
@@ -155,25 +185,37 @@ def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
         DataError: if it cannot be opened.
     """
     try:
-        if path.suffix.lower() != ".zip":
-            with path.open("rb") as stream:
-                yield from _detect_format(AnnotationFile(path), stream)
+        if path.suffix.lower() == ".zip":
+            yield from _iter_archive_members(path)
             return
-        with zipfile.ZipFile(path) as archive:
-            refusal = _explain_archive_refusal(archive)
-            for member in sorted(archive.namelist()):
-                file = AnnotationFile(path, member)
-                is_folder_or_hidden = member.endswith("/") or file.name.startswith(".")
-                if refusal:
-                    # Nothing is unpacked. Any text file is passed on, so that reading it reports the refusal.
-                    if member.lower().endswith(_TEXT_SUFFIXES):
-                        yield file, _list_possible_formats(file.name)[0]
-                elif not is_folder_or_hidden and _list_possible_formats(file.name):
-                    with archive.open(member) as member_stream:
-                        yield from _detect_format(file, member_stream)
-    except (*_UNREADABLE, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
+        file = AnnotationFile(path)
+        with path.open("rb") as stream:
+            format_name = _detect_format(file, stream)
+            if format_name is not None:
+                yield file, format_name
+    except (*_READ_ERRORS, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
         raise_if_unavailable(error, str(path))
         raise DataError(f"{path} cannot be read ({error}). Export or copy it again.") from error
+
+
+def _iter_archive_members(path: Path) -> Iterator[RecognisedFile]:
+    """Yield the members of a zip archive that hold annotations, with their formats."""
+    with zipfile.ZipFile(path) as archive:
+        files = [AnnotationFile(path, member) for member in sorted(archive.namelist())]
+        if _explain_archive_refusal(archive):
+            # Nothing is unpacked. Each text file is passed on with a guessed format, so that reading it reports why.
+            for file in files:
+                if file.member.lower().endswith(_TEXT_SUFFIXES):
+                    yield file, _list_possible_formats(file.name)[0]
+            return
+        for file in files:
+            is_folder_or_hidden = file.member.endswith("/") or file.name.startswith(".")
+            if is_folder_or_hidden or not _list_possible_formats(file.name):
+                continue
+            with archive.open(file.member) as stream:
+                format_name = _detect_format(file, stream)
+                if format_name is not None:
+                    yield file, format_name
 
 
 def _explain_archive_refusal(archive: zipfile.ZipFile) -> str:
@@ -186,25 +228,31 @@ def _explain_archive_refusal(archive: zipfile.ZipFile) -> str:
     return ""
 
 
-def _detect_format(file: AnnotationFile, stream: IO[bytes]) -> list[RecognisedFile]:
-    """Return the file with the first format that recognises it, as a list of one; empty if none does."""
-    heads = _iter_key_sets(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]
+def _detect_format(file: AnnotationFile, stream: IO[bytes]) -> str | None:
+    """Return the name of the first format that recognises a file; None if no format does."""
+    is_json = file.name.lower().endswith(".json")
+    heads = _iter_json_heads(stream) if is_json else [stream.read(HEAD_BYTES)]
     for head in heads:
-        if names := [name for name in _list_possible_formats(file.name) if import_format(name).recognises(file, head)]:
-            return [(file, names[0])]
-    return []
+        matches = [name for name in _list_possible_formats(file.name) if import_format(name).recognises(file, head)]
+        if matches:
+            return matches[0]
+    return None
 
 
-def _iter_key_sets(stream: IO[bytes]) -> Iterator[bytes]:
-    """Yield the keys seen so far in a JSON file, whenever new ones appear. One long outline could fill a fixed head."""
+def _iter_json_heads(stream: IO[bytes]) -> Iterator[bytes]:
+    """Read a JSON file block by block. After each block with a new key, yield all keys so far, joined in any order."""
     keys: set[bytes] = set()
-    overlap = b""  # the end of the previous block, in case a key spans two
-    while stream.tell() < limits.ANNOTATION_BYTES and len(keys) < _MAX_KEYS and (block := stream.read(HEAD_BYTES)):
+    overlap = b""
+    while stream.tell() < limits.ANNOTATION_BYTES and len(keys) < _MAX_JSON_KEYS:
+        block = stream.read(HEAD_BYTES)
+        if not block:
+            return
         text = overlap + block.replace(b"\0", b"")  # editors on Windows may have saved it as UTF-16
-        if new_keys := set(_KEY.findall(text)) - keys:
+        new_keys = set(_JSON_KEY.findall(text)) - keys
+        if new_keys:
             keys |= new_keys
             yield b"".join(keys)
-        overlap = text[-100:]
+        overlap = text[-_BLOCK_OVERLAP_BYTES:]
 
 
 @retry_reads
@@ -217,6 +265,6 @@ def read_annotation_file(file: AnnotationFile, format_name: str, *, landmarks: b
     options = {"landmarks": True} if landmarks and format_name in ("cvat", "coco") else {}
     try:
         return list(import_format(format_name).read(file, **options))
-    except (*_UNREADABLE, MemoryError) as error:
+    except (*_READ_ERRORS, MemoryError) as error:
         raise_if_unavailable(error, str(file))
         raise DataError(f"{file} cannot be read ({error}). Export or copy it again.") from error

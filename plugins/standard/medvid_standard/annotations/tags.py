@@ -8,15 +8,23 @@ A `Tag` is a class name on a whole video, or on a range of its frames. Some tool
 - Otherwise they are *frame labels*: "systole" on frames 0 to 9 and "diastole" on 10 to 29 label these frames.
 
 A tag whose ``frames`` are None is on the whole video. Label Studio's labels of the *timeline* and of the sound track
-are first converted to video frames, by `timelines`. `NewData.get_current` describes the trained model if one is being
-tested on these videos, and is None in training.
+are first converted to video frames, by `timelines`.
 
-Functions with a ``notes`` parameter append to it what they assumed, for the user.
+The *shown* frames of a video are those that the annotation tool displayed; only they can get a frame label. Two
+settings say what a shown frame without a tag means:
+
+- ``dataset.untagged=NAME``: the frame has the class NAME.
+- Otherwise ``dataset.unmarked`` decides: nothing happens in the frame (``background``), its class is ``unknown``, or
+  one of the two is inferred (``auto``).
+
+`NewData.get_current` describes the trained model if one is being tested on these videos, and is None in training.
+Functions with a ``notes`` parameter append to it what they assumed, for the user. `describe_unused` returns such notes
+for settings that the user has changed although they have no effect.
 """
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from medvid.cohort.new_data import NewData
 from medvid_core.data.cases import Case
@@ -25,7 +33,7 @@ from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.timelines import VIDEO_RATE, detect_player_rate, to_video_frames
-from medvid_standard.annotations.video_annotation import Tag
+from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.folders import sort_class_names
 from medvid_standard.datasets.manifest_parts.events.marks import (
@@ -44,6 +52,37 @@ _TAGS_LABEL_VIDEO = Remark(
 )
 
 
+@dataclass(frozen=True)
+class _TaggedVideo:
+    """A video while its labels are made.
+
+    Attributes:
+        case: the video, with the targets made so far.
+        annotation: what the annotation files say about the video.
+        tags: the tags that become labels, with their ranges in video frames.
+    """
+
+    case: Case
+    annotation: VideoAnnotation
+    tags: Sequence[Tag]
+
+    @property
+    def video_labels(self) -> set[str]:
+        return {tag.label for tag in self.tags if tag.frames is None}
+
+    @property
+    def frame_labels(self) -> set[str]:
+        return {tag.label for tag in self.tags if tag.frames is not None}
+
+    def list_shown_frames(self) -> list[int]:
+        """Return the shown frames in order. A frame with a tag always counts as shown."""
+        tagged_frames = {frame for tag in self.tags for frame in tag.frames or ()}
+        return sorted(tagged_frames.union(self.annotation.list_seen_frames()))
+
+    def extend_tags_to_whole_video(self) -> _TaggedVideo:
+        return replace(self, tags=[Tag(tag.label, frames=None) for tag in self.tags])
+
+
 def add_labels(
     videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, notes: list[Note]
 ) -> tuple[list[AnnotatedVideo], list[OutputSpec]]:
@@ -55,34 +94,29 @@ def add_labels(
     tag_names = sort_class_names({tag.label for video in videos for tag in video.annotation.tags})
     _check_settings(config, tag_names)
     if config.tags == "none" or not tag_names:
-        unused_setting = "labels" if config.tags == "none" else "tags"
-        notes += describe_unused(config, "tags", unused_setting, "untagged", "unmarked", "timeline_fps")
+        moot_setting = "labels" if config.tags == "none" else "tags"
+        unused_settings = (moot_setting, "untagged", "unmarked", "timeline_fps")
+        notes += describe_unused(config, "tags", *unused_settings)
         return list(videos), []
     config = _inherit_labels(videos, config)
-    names = config.labels or tag_names
+    selected_names = config.labels or tag_names
 
-    tags_by_video = _select_tags(videos, names, config, notes)
-    if _should_label_videos(tags_by_video, videos, config, notes):
-        tags_by_video = [[Tag(tag.label) for tag in tags] for tags in tags_by_video]  # without their frames
+    tagged = _select_tags(videos, selected_names, config, notes)
+    if _should_label_videos(tagged, config, notes):
+        tagged = [video.extend_tags_to_whole_video() for video in tagged]
+    tagged, video_outputs = _add_video_targets(tagged, selected_names)
+    tagged, frame_outputs = _add_frame_targets(tagged, selected_names, config, notes)
 
-    cases, outputs = _label_videos([video.case for video in videos], tags_by_video, names)
-    frame_labels = {tag.label for tags in tags_by_video for tag in tags if tag.frames is not None}
-    if frame_labels:
-        untagged_class = [config.untagged] if config.untagged else []
-        tagged_classes = [name for name in names if name and name in frame_labels]
-        classes = tuple(dict.fromkeys(untagged_class + tagged_classes))
-        cases, frame_outputs = _label_frames(cases, tags_by_video, videos, classes, config, notes)
-        outputs += frame_outputs
-    else:
-        notes += describe_unused(config, "tags of frames", "untagged", "unmarked")
-    return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
+    labelled_videos = [replace(video, case=result.case) for video, result in zip(videos, tagged, strict=True)]
+    return labelled_videos, video_outputs + frame_outputs
 
 
 def _check_settings(config: AnnotationsConfig, tag_names: Sequence[str]) -> None:
     """Raise a `ConfigError` if ``dataset.tags`` is invalid, or ``dataset.labels`` names a tag that does not exist."""
     if config.tags not in ("", "video", "frames", "none"):
         raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
-    if unknown := [name for name in config.labels if name not in (*tag_names, config.untagged)]:
+    unknown = [name for name in config.labels if name not in (*tag_names, config.untagged)]
+    if unknown:
         raise ConfigError(
             f"dataset.labels: the files have no tag {unknown[0]!r}, but {join_truncated(tag_names, 20) or 'none'}."
             f"{did_you_mean(unknown[0], tag_names)}"
@@ -90,14 +124,15 @@ def _check_settings(config: AnnotationsConfig, tag_names: Sequence[str]) -> None
 
 
 def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig) -> AnnotationsConfig:
-    """When a trained model is tested, take ``dataset.labels`` from its run if a video mixes these tags with others.
+    """When a trained model is tested, reuse its ``dataset.labels`` if a video has one of those tags and another tag.
 
-    The other tags then describe something else, such as quality.
+    For example, the model has learned benign and malignant, and a video is tagged "benign" and "blurred". The second
+    tag describes something else, and is left out.
     """
     new_data = NewData.get_current()
-    trained_labels = set(new_data.run_settings.get("labels", ())) if new_data else set()
-    if not new_data or not trained_labels:
+    if not new_data:
         return config
+    trained_labels = set(new_data.run_settings.get("labels", ()))
     for video in videos:
         labels = {tag.label for tag in video.annotation.tags}
         has_trained_label = not labels.isdisjoint(trained_labels)
@@ -109,83 +144,87 @@ def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig)
 
 def _select_tags(
     videos: Sequence[AnnotatedVideo], names: Sequence[str], config: AnnotationsConfig, notes: list[Note]
-) -> list[list[Tag]]:
-    """Return the tags of each video that have one of these names, with their ranges in video frames."""
+) -> list[_TaggedVideo]:
+    """Return each video with the tags that have one of these names."""
     has_timeline_labels = any(
         tag.counts_player_frames and tag.label in names for video in videos for tag in video.annotation.tags
     )
     is_rate_set = config.timeline_fps >= 0
-    default_fps = VIDEO_RATE
+    default_fps = VIDEO_RATE  # stands for each video's own frame rate
     if not has_timeline_labels:
         notes += describe_unused(config, "timeline labels", "timeline_fps")
     elif not is_rate_set and config.tags != "video":
         default_fps = detect_player_rate(videos, notes)
-    return [
-        [to_video_frames(tag, video.case, config, default_fps) for tag in video.annotation.tags if tag.label in names]
-        for video in videos
-    ]
+
+    tagged_videos = []
+    for video in videos:
+        selected_tags = [tag for tag in video.annotation.tags if tag.label in names]
+        tags = [to_video_frames(tag, video.case, config, default_fps) for tag in selected_tags]
+        tagged_videos.append(_TaggedVideo(video.case, video.annotation, tags))
+    return tagged_videos
 
 
-def _should_label_videos(
-    tags_by_video: Sequence[Sequence[Tag]],
-    videos: Sequence[AnnotatedVideo],
-    config: AnnotationsConfig,
-    notes: list[Note],
-) -> bool:
+def _should_label_videos(videos: Sequence[_TaggedVideo], config: AnnotationsConfig, notes: list[Note]) -> bool:
     """Whether all tags are video labels, even those that stand on frames: as configured, or else as inferred."""
     if config.tags:
         return config.tags == "video"
     has_setting_for_frames = config.untagged or config.unmarked == "background"
     if has_setting_for_frames:
         return False
-    if not all(_are_video_labels(tags, video) for tags, video in zip(tags_by_video, videos, strict=True)):
+    if not all(_are_video_labels(video) for video in videos):
         return False
-    if any(tag.frames is not None for tags in tags_by_video for tag in tags):
+    if any(video.frame_labels for video in videos):
         notes.append(_TAGS_LABEL_VIDEO)
     return True
 
 
-def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
+def _are_video_labels(video: _TaggedVideo) -> bool:
     """Whether all tags of a video are on the same single frame, or each is on nearly all frames that were shown."""
     frames_by_label: dict[str, set[int]] = {}
-    for tag in tags:
-        if tag.counts_player_frames or tag.seconds:
+    for tag in video.tags:
+        if _is_on_timeline_or_sound_track(tag):
             return False
         if tag.frames is not None:
             frames_by_label.setdefault(tag.label, set()).update(tag.frames)
     tagged_frames = {frame for frames in frames_by_label.values() for frame in frames}
     if len(tagged_frames) <= 1:
         return True
-    seen_frames = tagged_frames.union(video.annotation.list_seen_frames())
+    num_shown = len(video.list_shown_frames())
     # "Nearly all" may lack a few frames, but only a small fraction of them.
-    min_frames = max(len(seen_frames) - MAX_SLIP_FRAMES, MIN_COMPLETE_FRACTION * len(seen_frames))
+    min_frames = max(num_shown - MAX_SLIP_FRAMES, MIN_COMPLETE_FRACTION * num_shown)
     return all(len(frames) >= min_frames for frames in frames_by_label.values())
 
 
-def _label_videos(
-    cases: list[Case], tags_by_video: Sequence[Sequence[Tag]], names: Sequence[str]
-) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the cases with their video labels, and the output for these; no output if there are none."""
-    label_sets = [{tag.label for tag in tags if tag.frames is None} for tags in tags_by_video]
-    used_names = set[str]().union(*label_sets)
+def _is_on_timeline_or_sound_track(tag: Tag) -> bool:
+    return tag.counts_player_frames or bool(tag.seconds)
+
+
+# -- Video labels
+
+
+def _add_video_targets(videos: list[_TaggedVideo], names: Sequence[str]) -> tuple[list[_TaggedVideo], list[OutputSpec]]:
+    """Return the videos with targets for their video labels, and the output for these; no output if there are none."""
+    used_names = {label for video in videos for label in video.video_labels}
     _reject_single_class(used_names)
     classes = tuple(name for name in dict.fromkeys(names) if name in used_names)
     if not classes:
-        return cases, []
+        return videos, []
     new_data = NewData.get_current()
     is_model_multilabel = new_data and new_data.list_classes("multilabel")
-    is_exclusive = all(len(labels) <= 1 for labels in label_sets) and not is_model_multilabel
+    is_exclusive = all(len(video.video_labels) <= 1 for video in videos) and not is_model_multilabel
     output = OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
-    return [_label_video(case, labels, output) for case, labels in zip(cases, label_sets, strict=True)], [output]
+    return [replace(video, case=_encode_video_labels(video, output)) for video in videos], [output]
 
 
-def _label_video(case: Case, tags: set[str], output: OutputSpec) -> Case:
-    if not tags:
-        return case
+def _encode_video_labels(video: _TaggedVideo, output: OutputSpec) -> Case:
+    """Return the case with its target: a class index, or a multi-hot vector. A video without labels gets none."""
+    labels = video.video_labels
+    if not labels:
+        return video.case
     if output.task == "classification":
-        (label,) = tags
-        return replace(case, targets={output.name: output.classes.index(label)})
-    return replace(case, targets={output.name: tuple(float(name in tags) for name in output.classes)})
+        (label,) = labels
+        return replace(video.case, targets={output.name: output.classes.index(label)})
+    return replace(video.case, targets={output.name: tuple(float(name in labels) for name in output.classes)})
 
 
 def _reject_single_class(used: set[str]) -> None:
@@ -197,47 +236,54 @@ def _reject_single_class(used: set[str]) -> None:
         )
 
 
-def _label_frames(
-    cases: Sequence[Case],
-    tags_by_video: Sequence[Sequence[Tag]],
-    videos: Sequence[AnnotatedVideo],
-    classes: Sequence[str],
-    config: AnnotationsConfig,
-    notes: list[Note],
-) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the cases with their frame labels, and the outputs for these.
+# -- Frame labels
 
-    The work is shared with tables of events: each video becomes a `MarkedVideo` of only the frames that the tool
-    showed, `label_frames` makes targets for those, and all other frames get NaN.
+
+def _add_frame_targets(
+    videos: list[_TaggedVideo], names: Sequence[str], config: AnnotationsConfig, notes: list[Note]
+) -> tuple[list[_TaggedVideo], list[OutputSpec]]:
+    """Return the videos with targets for their frame labels, and the outputs for these; none if there are none.
+
+    The targets are made by `label_frames`, which also serves tables of events. It takes each video as a `MarkedVideo`:
+    a number of frames, and *marks*, which are spans of frames with a class name.
     """
-    shown_frames_by_video = [
-        sorted({*video.annotation.list_seen_frames(), *(frame for tag in tags for frame in tag.frames or ())})
-        for video, tags in zip(videos, tags_by_video, strict=True)
-    ]
-    marked_videos = [
-        _mark_frames(case, tags, shown_frames, config)
-        for case, tags, shown_frames in zip(cases, tags_by_video, shown_frames_by_video, strict=True)
-    ]
+    used_names = {label for video in videos for label in video.frame_labels}
+    if not used_names:
+        notes += describe_unused(config, "tags of frames", "untagged", "unmarked")
+        return videos, []
+    untagged_class = [config.untagged] if config.untagged else []
+    tagged_classes = [name for name in names if name and name in used_names]
+    classes = tuple(dict.fromkeys(untagged_class + tagged_classes))
+
+    pairs = [(video, _mark_shown_frames(video, config)) for video in videos]
     # Only the videos that some annotation file mentions get targets. `label_frames` fills them in, in place.
-    exported_videos = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.annotation.file]
-    unmarked = "unknown" if config.untagged else config.unmarked  # what frames without a mark mean
-    outputs = label_frames(exported_videos, classes, unmarked, notes)
+    mentioned_videos = [marked for video, marked in pairs if video.annotation.file]
+    unmarked_meaning = "unknown" if config.untagged else config.unmarked
+    outputs = label_frames(mentioned_videos, classes, unmarked_meaning, notes)
     _reject_single_class({name for output in outputs for name in output.classes})
-
-    labelled_cases = []
-    for case, shown_frames, marked_video in zip(cases, shown_frames_by_video, marked_videos, strict=True):
-        targets = {}
-        for name, values in marked_video.targets.items():
-            value_by_frame = dict(zip(shown_frames, values, strict=True))
-            targets[name] = tuple(value_by_frame.get(frame, math.nan) for frame in range(case.frames))
-        labelled_cases.append(replace(case, frame_targets=targets, notes=(*case.notes, *marked_video.notes)))
-    return labelled_cases, outputs
+    return [_copy_frame_targets(marked, video) for video, marked in pairs], outputs
 
 
-def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: AnnotationsConfig) -> MarkedVideo:
-    """Return a video of only the ``shown`` frames, in which each run of frames with the same tag is one `EventMark`."""
+def _copy_frame_targets(marked: MarkedVideo, video: _TaggedVideo) -> _TaggedVideo:
+    """Return the video with the targets and notes of ``marked``. Frames that were not shown get NaN."""
+    case = video.case
+    shown_frames = video.list_shown_frames()
+    targets = {}
+    for name, values in marked.targets.items():
+        value_by_frame = dict(zip(shown_frames, values, strict=True))
+        targets[name] = tuple(value_by_frame.get(frame, math.nan) for frame in range(case.frames))
+    return replace(video, case=replace(case, frame_targets=targets, notes=(*case.notes, *marked.notes)))
+
+
+def _mark_shown_frames(video: _TaggedVideo, config: AnnotationsConfig) -> MarkedVideo:
+    """Return a video of only the shown frames, in which successive frames with the same tag form one mark.
+
+    If frames 0, 5 and 10 were shown, and 5 and 10 are tagged, the result has three frames and a mark from 1 to 2.
+    """
+    case = video.case
+    shown = video.list_shown_frames()
     labels_by_frame: dict[int, set[str]] = {}
-    for tag in tags:
+    for tag in video.tags:
         for frame in tag.frames or ():
             labels_by_frame.setdefault(frame, set()).add(tag.label)
     # A video without any tag gets no marks, even with dataset.untagged.
@@ -247,22 +293,22 @@ def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: 
         for index, frame in enumerate(shown)
         for name in labels_by_frame.get(frame, labels_if_untagged)
     )
-    video = MarkedVideo(frames=len(shown), marks=marks, location=case.case_id, is_blank=not marks)
-    overlaps = video.list_overlaps()
-    if overlaps and not _may_overlap(tags, config):
+    marked = MarkedVideo(frames=len(shown), marks=marks, location=case.case_id, is_blank=not marks)
+    overlaps = marked.list_overlaps()
+    if overlaps and not _may_overlap(video.tags, config):
         first, second = overlaps[0]
         raise DataError(
             f"Frame {shown[second.first]} of {case.case_id} has the tags {first.name!r} and {second.name!r}. Choose "
             "tags that exclude each other with dataset.labels=[…]. If they are actions that happen at once, set "
             "dataset.unmarked=background, without dataset.untagged."
         )
-    return video
+    return marked
 
 
 def _may_overlap(tags: Sequence[Tag], config: AnnotationsConfig) -> bool:
     """Whether a frame may have several tags, because they are actions that can happen at once."""
     if config.untagged:
         return False
-    if config.unmarked == "auto":  # only the labels of a timeline or a sound track may
-        return all(tag.counts_player_frames or tag.seconds for tag in tags if tag.frames)
+    if config.unmarked == "auto":
+        return all(_is_on_timeline_or_sound_track(tag) for tag in tags if tag.frames)
     return config.unmarked == "background"

@@ -1,8 +1,14 @@
-"""Trivial baselines that any trained model must beat: a constant prediction, and forecasts from earlier visits."""
+"""The trivial baseline that any trained model must beat: the same prediction for every video.
+
+`constant` fits it to the training cases. A *raw* value is what a network would output, before any activation: logits
+for classes and masks. Masks and points are fitted as clips show them, that is, cropped and resized to ``clip.size``.
+
+Shapes: K classes or points, and clip frames of H x W pixels.
+"""
 
 import contextlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,8 +18,6 @@ from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
 from medvid.media.sizes import frame_size
-from medvid.statistics.forecasting import extrapolate_linearly, list_courses
-from medvid.statistics.mixed_model import fit_mixed_model
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
@@ -23,13 +27,16 @@ from medvid_core.data.transforms import to_centred_pixels, to_unit_coordinates
 from medvid_core.errors import DataError
 from medvid_core.inference.running import Answers
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, list_non_mask_outputs, task_of
+from medvid_core.tasks import Task, task_of
 
 MAX_CASES_READ = 10_000
 """The most training cases, evenly spread, that are read for a constant prediction: a million would take hours."""
 
 _MAX_FRAMES_PER_CASE = 8
 """The most labelled frames of a case, evenly spread, that are read for a constant mask."""
+
+_MASK_LOGIT = 20
+"""The magnitude of the logits of a constant mask: confident, but finite."""
 
 
 class Constant(nn.Module):
@@ -59,7 +66,7 @@ class Constant(nn.Module):
 
 
 class VideoFreeConstant(Constant, Answers):
-    """A constant prediction without masks or points. As an `Answers`, it predicts without decoding the video."""
+    """A constant prediction without masks or points. The base `Answers` lets the evaluation skip decoding videos."""
 
     def __init__(self, values: Mapping[str, Tensor], per_frame: Sequence[str], outputs: Sequence[OutputSpec]) -> None:
         super().__init__(values, per_frame)
@@ -67,7 +74,8 @@ class VideoFreeConstant(Constant, Answers):
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return the same probabilities, numbers or scores for every case and frame."""
-        raw = self({"video": torch.empty(1, case.frames, 0)})
+        video_without_pixels = torch.empty(1, case.frames, 0)  # `forward` reads only the numbers of clips and frames
+        raw = self({"video": video_without_pixels})
         return {output.name: task_of(output).activate(raw[output.name])[0].cpu() for output in self.outputs}
 
 
@@ -78,21 +86,13 @@ def constant(
 
     Masks: see `fit_constant_mask`. Classes: the log-frequency of each. Labels and grades: the log-odds of each.
     Numbers and points: the mean. Anomalies: the same score for all. None if a task has no constant prediction.
+
+    ``scored`` is part of every baseline's signature, and is not needed here.
     """
     tasks = [task_of(output) for output in outputs]
     if not all(map(_has_constant_prediction, tasks)):
         return None
-    values: dict[str, Tensor] = {}
-    stride = max(1, math.ceil(len(training) / MAX_CASES_READ))
-    subsample = training[::stride]
-    for output in outputs:
-        task = task_of(output)
-        if task.belongs_to == "pixel":
-            values[output.name] = fit_constant_mask(subsample, output, clip)
-            continue
-        has_points = any(output.name in case.points for case in training)
-        known = collect_point_positions(subsample, output, clip) if has_points else task.known_values(training, output)
-        values[output.name] = torch.from_numpy(task.constant(output, known)).float()
+    values = {output.name: _fit_raw_value(training, output, clip) for output in outputs}
     per_frame_outputs = [output.name for output in outputs if task_of(output).belongs_to != "clip"]
     needs_frame_size = any(task.belongs_to == "pixel" or task.located for task in tasks)  # masks and points
     if needs_frame_size:
@@ -105,14 +105,27 @@ def _has_constant_prediction(task: Task) -> bool:
     return task.belongs_to == "pixel" or type(task).constant is not Task.constant
 
 
+def _fit_raw_value(training: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Tensor:
+    """Return the constant raw value of one output. Masks and points need files, so only a subsample is read."""
+    stride = max(1, math.ceil(len(training) / MAX_CASES_READ))
+    subsample = training[::stride]
+    task = task_of(output)
+    if task.belongs_to == "pixel":
+        return fit_constant_mask(subsample, output, clip)
+    has_points = any(output.name in case.points for case in training)
+    targets = collect_point_positions(subsample, output, clip) if has_points else task.known_values(training, output)
+    return torch.from_numpy(task.constant(output, targets)).float()
+
+
 def collect_point_positions(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Floats:
-    """Return the positions of points in the clips that show them [n,K,2], as fractions; NaN if unknown."""
+    """Return the points [n,K,2] of all n annotated frames, as fractions of the clip's size; NaN if unknown."""
     point_arrays = [np.empty((0, len(output.classes), 2))]
     for case in cases:
         if output.name not in case.points:
             continue
-        with contextlib.suppress(DataError):  # damaged since training read it
-            source_points = case.positions(output.name)[list(case.points[output.name])]
+        with contextlib.suppress(DataError):  # the file has been damaged since training read it
+            annotated_frames = list(case.points[output.name])
+            source_points = case.positions(output.name)[annotated_frames]
             box = find_visible_box(case, clip, image_size(case.streams["video"]))
             clip_pixels = to_centred_pixels(source_points, box, clip.size)
             point_arrays.append(to_unit_coordinates(clip_pixels, clip.size).numpy())
@@ -127,12 +140,15 @@ def find_visible_box(case: Case, clip: ClipConfig, size: tuple[int, int]) -> Box
 def find_best_threshold(frequency: Tensor) -> float:
     """Return the t for which the region ``frequency >= t`` has the largest expected Dice with the masks.
 
-    Expected overlap and size are sums of the frequencies [H,W], so Dice is 2 Σ_region f / (|region| + Σ f), taken as
-    the ratio of expectations.
+    ``frequency`` [H,W] is the fraction f of the masks that cover each pixel. Dice is 2 overlap / (|region| + |mask|).
+    On average, a mask has Σ f pixels, and overlaps a region in Σ_region f. These averages are put into the formula,
+    for the region of the 1, 2, 3, … most frequent pixels.
     """
     sorted_frequencies = frequency.flatten().sort(descending=True).values
-    sizes = torch.arange(1, len(sorted_frequencies) + 1)
-    dice = 2 * sorted_frequencies.cumsum(0) / (sizes + sorted_frequencies.sum()).clamp(min=1e-12)
+    region_sizes = torch.arange(1, len(sorted_frequencies) + 1)
+    mean_overlaps = sorted_frequencies.cumsum(0)
+    mean_mask_size = sorted_frequencies.sum()
+    dice = 2 * mean_overlaps / (region_sizes + mean_mask_size).clamp(min=1e-12)
     return float(sorted_frequencies[dice.argmax()])
 
 
@@ -148,7 +164,7 @@ def _count_class_pixels(cases: Sequence[Case], num_classes: int, clip: ClipConfi
         try:
             size = frame_size(case)
             masks, _ = read_case_masks(case, [labelled_frames[index] for index in indices], size)
-        except DataError:  # damaged since training read it
+        except DataError:  # the file has been damaged since training read it
             continue
         cropped = find_visible_box(case, clip, size).cut(torch.from_numpy(masks))
         resized = F.interpolate(cropped[:, None], size=tuple(clip.size), mode="nearest-exact")[:, 0]
@@ -159,81 +175,18 @@ def _count_class_pixels(cases: Sequence[Case], num_classes: int, clip: ClipConfi
 def fit_constant_mask(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Tensor:
     """Return the logits [K,H,W] of the best constant mask, from up to eight labelled frames of each training case.
 
-    A pixel belongs to a class if that occurred there often enough for the largest expected Dice; if two classes claim
-    it, to the one that exceeds its threshold the most.
+    Each foreground class claims the pixels at which its frequency reaches its threshold (`find_best_threshold`). If
+    several classes claim a pixel, the highest ratio of frequency to threshold wins. Unclaimed pixels are background.
     """
-    counts = _count_class_pixels(cases, num_classes=max(2, len(output.classes)), clip=clip)
-    frequencies = (counts / counts.sum(0).clamp(min=1))[1:]  # without the background
-    thresholds = torch.tensor([max(find_best_threshold(frequency), 1e-6) for frequency in frequencies])
-    excess = frequencies / thresholds[:, None, None]
-    labels = torch.where((excess >= 1).any(0), excess.argmax(0) + 1, 0)
-    channel_labels = range(len(output.classes)) if len(output.classes) > 1 else (1,)
+    is_binary = len(output.classes) <= 1  # the output then has no channel for the background
+    counts = _count_class_pixels(cases, num_classes=2 if is_binary else len(output.classes), clip=clip)
+    foreground_frequencies = (counts / counts.sum(0).clamp(min=1))[1:]
+    thresholds = torch.tensor([max(find_best_threshold(frequency), 1e-6) for frequency in foreground_frequencies])
+    ratios = foreground_frequencies / thresholds[:, None, None]
+    is_claimed = (ratios >= 1).any(0)
+    winning_label = ratios.argmax(0) + 1  # the foreground labels start at 1
+    labels = torch.where(is_claimed, winning_label, 0)
+
+    channel_labels = (1,) if is_binary else range(len(output.classes))
     one_hot = torch.stack([labels == label for label in channel_labels]).float()
-    return one_hot * 40 - 20  # logits of ±20: confident, but finite
-
-
-class HistoryForecast(Answers):
-    """A forecast from only the measurements at a patient's earlier visits, without the video.
-
-    Args:
-        outputs: numbers for which every case has a history.
-        forecast: returns the value of an output for a case.
-    """
-
-    def __init__(self, outputs: Sequence[OutputSpec], forecast: Callable[[Case, str], float]) -> None:
-        super().__init__()
-        self.outputs = outputs
-        self.forecast = forecast
-
-    def answer(self, case: Case) -> dict[str, Tensor]:
-        """Return the forecast [1] for each output."""
-        forecasts = {output.name: self.forecast(case, output.name) for output in self.outputs}
-        return {name: torch.tensor([value], dtype=torch.float64) for name, value in forecasts.items()}
-
-
-def _build_forecast(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], forecast: Callable[[Case, str], float]
-) -> HistoryForecast | None:
-    """Build a forecast if all outputs but masks are single numbers, of which every case has a history."""
-    regression_outputs = list_non_mask_outputs(outputs)
-    are_single = all(task_of(output).numeric and len(output.classes) == 1 for output in regression_outputs)
-    have_history = all(case.history.get(output.name) for case in cases for output in regression_outputs)
-    return HistoryForecast(regression_outputs, forecast) if regression_outputs and are_single and have_history else None
-
-
-def carry_forward(
-    training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> HistoryForecast | None:
-    """Build the predictor that repeats the last value."""
-
-    def get_last_value(case: Case, name: str) -> float:
-        _, value = case.history[name][-1]
-        return value
-
-    return _build_forecast(scored, outputs, get_last_value)
-
-
-def trend(
-    training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> HistoryForecast | None:
-    """Build the predictor that extends each patient's straight line to ``visit_time``, or repeats a single value."""
-    return _build_forecast(
-        scored, outputs, lambda case, name: extrapolate_linearly(case.history[name], float(case.visit_time))
-    )
-
-
-def mixed_model(
-    training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> HistoryForecast | None:
-    """Build the forecast of a linear mixed model; None if too few training patients have several measurements."""
-    names = [output.name for output in list_non_mask_outputs(outputs)]
-    model_by_output = {}
-    for name in names:
-        model = fit_mixed_model(list_courses(training, name))
-        if model:
-            model_by_output[name] = model
-
-    def forecast(case: Case, name: str) -> float:
-        return model_by_output[name].forecast(case.history[name], float(case.visit_time))
-
-    return _build_forecast(scored, outputs, forecast) if len(model_by_output) == len(names) else None
+    return (2 * one_hot - 1) * _MASK_LOGIT

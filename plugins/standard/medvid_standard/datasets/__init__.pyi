@@ -1,8 +1,8 @@
 """Names that are loaded when first used. docs/write-a-plugin.md says which of them a plugin may import."""
 
+from .clip_fragments import join_folders as join_folders
 from .clips import Media as Media
 from .clips import group_into_clips as group_into_clips
-from .clips import join_folders as join_folders
 from .clips import list_clips as list_clips
 from .folders import list_files as list_files
 from .folders import list_folders as list_folders

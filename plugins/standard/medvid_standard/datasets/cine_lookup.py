@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from medvid.media.files import FileVersion
 from medvid_core.errors import DataError
-from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
+from medvid_standard.datasets.clip_fragments import join_folders
+from medvid_standard.datasets.clips import Media, group_into_clips, list_clips
 from medvid_standard.formats import dicom
 
 

@@ -9,13 +9,17 @@ of images of one slice. Files and cines need not correspond one to one:
 | ``a.nii`` with 10 slices of 25 frames | ten, labelled ``slice-01`` to ``slice-10`` |
 | 250 DICOM files of one frame each, in 10 slices | ten, of 25 files each |
 
-`group_into_clips` groups the files of one folder. `join_folders` then joins cines that span several folders.
+`group_into_clips` groups the files of one folder. `clip_fragments` then joins cines that span several folders.
+
+A clip's *reader* names the code that decodes it: ``video``, ``frames`` (image files), ``nrrd``, ``nifti`` or ``dicom``
+for whole files, `nifti.SLICE_READER` for one slice of a stack, and `series.READER` for a list of DICOM frames.
+
+Files that form no valid clip are listed all the same, with an ``error_message`` (a `Cine` calls it its ``fault``).
+The error is raised only when the header of that clip is read.
 """
 
-import itertools
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
@@ -30,7 +34,6 @@ from medvid_core.remarks import Note
 from medvid_standard.datasets.divided_cases import check_frame_names
 from medvid_standard.formats import cines, dicom, nifti, nrrd, series
 from medvid_standard.formats.detect import clip_reader
-from medvid_standard.formats.dicom_frames import Frame
 
 _SEGMENTATION_ERROR = (
     "This is a DICOM Segmentation: it holds masks, and is no clip. Name it in the column mask of a manifest."
@@ -43,12 +46,12 @@ class Media:
     """The files of one clip: one file with all frames, images in natural order, or one DICOM file per frame.
 
     Attributes:
-        reader: see `Source`.
+        reader: the name of the code that decodes the files.
         paths: the files.
         frame_indices: for each frame of the clip, its 0-based index within its DICOM file; empty if all are 0.
         slice_index: the 0-based index of the slice in a NIfTI stack.
         label: distinguishes the cine from others in its file or folder, such as ``slice-03``; empty if there are none.
-        is_still: see `Case.is_still`.
+        is_still: whether the clip is a single image, unrelated to the images beside it.
         notes: warnings from ordering the frames, see `Case.notes`.
         error_message: why the files do not form a valid clip; empty if they do. `read_header` raises it.
     """
@@ -74,12 +77,12 @@ class Media:
 
     def source(self) -> Source:
         """Return the `Source` from which the frames are read."""
-        options = (
-            series.StoredIndices(self.frame_indices)
-            if self.slice_index is None
-            else nifti.SliceOptions((self.slice_index,))
-        )
-        return Source(reader=self.reader, paths=tuple(map(str, self.paths)), options=options or None)
+        paths = tuple(map(str, self.paths))
+        if self.slice_index is not None:
+            return Source(reader=self.reader, paths=paths, options=nifti.SliceOptions((self.slice_index,)))
+        if self.frame_indices:
+            return Source(reader=self.reader, paths=paths, options=series.StoredIndices(self.frame_indices))
+        return Source(reader=self.reader, paths=paths, options=None)
 
     @retry_reads
     def read_header(self) -> CineInfo:
@@ -93,21 +96,29 @@ class Media:
         if self.reader == "frames":
             return CineInfo(len(self.paths), is_still=self.is_still, notes=self.notes)
         if self.reader in ("video", "nifti", "nrrd"):
-            path = str(self.paths[0])
-            probe = load_format(self.reader).probe
-            header = compute_cached(
-                "header", FileVersion.of(path), SerialisableCineInfo, lambda: SerialisableCineInfo.pack(probe(path))
-            )
-            return header.unpack(*self.notes)
-        if self.reader == series.READER:
-            info = series.probe(self.paths, self.frame_indices)
-        elif self.reader == nifti.SLICE_READER:
-            info = nifti.probe_slice(str(self.paths[0]))
-        else:
-            info = load_format(self.reader).probe(str(self.paths[0]))
-        if self.reader == "dicom":
-            info = series.add_frame_metadata(info, dicom.read_frame_layout(str(self.paths[0])))
+            return self._probe_with_cache().unpack(*self.notes)
+        info = self._probe()
         return replace(info, notes=(*info.notes, *self.notes))
+
+    def _probe_with_cache(self) -> SerialisableCineInfo:
+        """Read the header of the only file, or take it from the cache if the file is unchanged."""
+        path = str(self.paths[0])
+        probe = load_format(self.reader).probe
+        return compute_cached(
+            "header", FileVersion.of(path), SerialisableCineInfo, lambda: SerialisableCineInfo.pack(probe(path))
+        )
+
+    def _probe(self) -> CineInfo:
+        """Read the headers from the files."""
+        if self.reader == series.READER:
+            return series.probe(self.paths, self.frame_indices)
+        path = str(self.paths[0])
+        if self.reader == nifti.SLICE_READER:
+            return nifti.probe_slice(path)
+        info = load_format(self.reader).probe(path)
+        if self.reader == "dicom":
+            return series.add_frame_metadata(info, dicom.read_frame_layout(path))
+        return info
 
     def format_name(self, name: str) -> str:
         """Return the name of the clip, given that of its file or folder."""
@@ -150,15 +161,21 @@ def group_into_clips(files: Sequence[Path]) -> list[Media]:
     Each file is one clip, except for DICOM and NIfTI stacks: there each slice is a clip, however many files it spans.
     """
     readers = {path: clip_reader(path) for path in files}
-    dicom_cines, other_dicom_files = series.arrange([path for path in files if readers[path] == "dicom"])
-    segmentations = {path for path in other_dicom_files if len(files) > 1 and dicom.is_segmentation(str(path))}
+    dicom_files = [path for path in files if readers[path] == "dicom"]
+    nifti_files = [path for path in files if readers[path] == "nifti"]
     video_files = [path for path in files if readers[path] not in ("dicom", "nifti")]
-    clips = [
-        Media(readers[path], (path,), error_message=_SEGMENTATION_ERROR if path in segmentations else "")
-        for path in (*other_dicom_files, *video_files)
-    ]
-    clips += _list_nifti_clips([path for path in files if readers[path] == "nifti"])
-    clips += _list_dicom_clips(dicom_cines, has_several_files=len(files) > 1)
+    has_several_files = len(files) > 1
+
+    dicom_cines, dicom_files_without_cine = series.arrange(dicom_files)
+    clips = []
+    for path in dicom_files_without_cine:
+        is_mask = has_several_files and dicom.is_segmentation(str(path))
+        clips.append(Media(readers[path], (path,), error_message=_SEGMENTATION_ERROR if is_mask else ""))
+    clips += [Media(readers[path], (path,)) for path in video_files]
+    clips += _list_nifti_clips(nifti_files)
+    clips += _list_dicom_clips(dicom_cines, has_several_files)
+
+    # A clip of several files has their folder as its origin, and so comes last.
     file_order = {path: index for index, path in enumerate(files)}
     return sorted(clips, key=lambda clip: file_order.get(clip.origin, len(files)))
 
@@ -181,9 +198,11 @@ def _is_valid_multi_file_cine(cine: cines.Cine) -> bool:
 
 
 def _are_separate_images(cine: cines.Cine, *, is_beside_cine: bool) -> bool:
-    """Whether the frames of a cine are images of their own: one single-frame file, or several files without times.
+    """Whether each frame of a cine is an image of its own. That is so in two cases:
 
-    A single slice beside a real cine is not used as an image. It stays a cine, which is reported as invalid.
+    1. The cine is one single-frame file. The exception is a slice (a frame with a position) in a folder that also has
+       a real cine (``is_beside_cine``): that slice stays a cine, and is reported as invalid.
+    2. The cine consists of single-frame files that state no times.
     """
     first_frame = cine.frames[0]
     is_single_frame = cine.fault == cines.SINGLE_FRAME_FAULT and len(dicom.read_frame_layout(first_frame.path)) == 1
@@ -194,99 +213,30 @@ def _are_separate_images(cine: cines.Cine, *, is_beside_cine: bool) -> bool:
     return not cine.is_timed and not has_multi_frame_file
 
 
-def join_folders(clips: Sequence[Media]) -> list[Media]:
-    """Join DICOM cines whose single-frame files are spread over several folders, as on discs. Other clips are kept.
-
-    `group_into_clips` sees one folder at a time, so it lists such a cine as several *fragments*. The first pass joins
-    the fragments of each DICOM series. The second handles scans that store each time point as a series of its own.
-    """
-    series_numbers = itertools.count(1)
-    clips = _join_fragments(clips, _group_by_series(clips), series_numbers)
-    return _join_fragments(clips, _group_static_by_scan(clips), series_numbers)
-
-
-def _join_fragments(
-    clips: Sequence[Media], groups: Iterable[list[Media]], series_numbers: Iterator[int]
-) -> list[Media]:
-    """Return the clips, with each group of fragments replaced by the cines that they form together.
-
-    ``series_numbers`` counts the joined groups over both passes, which makes the labels of their cines unique.
-    """
-    replacements: dict[Media, list[Media]] = {}
-    for fragments in groups:
-        is_in_one_folder = len({fragment.paths[0].parent for fragment in fragments}) == 1
-        if is_in_one_folder:
-            continue
-        longest_first = sorted(fragments, key=lambda fragment: (-len(fragment.paths), fragment.paths[0]))
-        paths = [path for fragment in longest_first for path in fragment.paths]
-        frames = [frame for path in paths for frame in dicom.read_frame_layout(str(path))]
-        if joined_cines := series.arrange_across_folders(frames):
-            series_number = next(series_numbers)
-            prefix = f"series-{series_number}-" if series_number > 1 else ""
-            # The joined cines take the position of the first fragment, and the other fragments are dropped.
-            replacements |= {fragment: [] for fragment in fragments}
-            replacements[fragments[0]] = [
-                replace(convert_cine(cine), label=(prefix + cine.label).strip("-")) for cine in joined_cines
-            ]
-    return [replacement for clip in clips for replacement in replacements.get(clip, [clip])]
-
-
-def _group_by_series(clips: Sequence[Media]) -> Iterable[list[Media]]:
-    """Group the fragments by their DICOM series."""
-    groups: dict[str, list[Media]] = {}
-    for fragment, frame in _iter_fragments(clips):
-        groups.setdefault(frame.series, []).append(fragment)
-    return groups.values()
-
-
-def _group_static_by_scan(clips: Sequence[Media]) -> Iterable[list[Media]]:
-    """Group the fragments that show one time point by their scan. Groups of one series were tried already."""
-    groups: dict[str, list[Media]] = {}
-    for fragment, frame in _iter_fragments(clips):
-        is_static = len(fragment.paths) == 1 or fragment.error_message == cines.VOLUME_FAULT
-        if is_static:
-            groups.setdefault(frame.scan, []).append(fragment)
-    return (fragments for fragments in groups.values() if _count_series(fragments) > 1)
-
-
-def _iter_fragments(clips: Sequence[Media]) -> Iterator[tuple[Media, Frame]]:
-    """Yield the clips whose DICOM files hold one frame of a slice each, with the header of the first frame."""
-    for clip in clips:
-        if clip.reader not in series.DICOM_READERS:
-            continue
-        try:
-            frames = dicom.read_frame_layout(str(clip.paths[0]))
-        except DataError:  # `Media.read_header` raises it later
-            continue
-        if len(frames) == 1 and frames[0].position:
-            yield clip, frames[0]
-
-
-def _count_series(fragments: Sequence[Media]) -> int:
-    return len({dicom.read_frame_layout(str(fragment.paths[0]))[0].series for fragment in fragments})
-
-
 def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
     """Yield a clip for each NIfTI file, or for each slice of a 4D stack.
 
-    A file with the shape of one time point of a neighbouring stack is a static volume, and is marked as invalid.
+    A file with the shape of one time point of a neighbouring stack is a static volume, and is marked as invalid. For
+    example, a file of shape (X, Y, 10, 1) beside one of (X, Y, 10, 25) holds ten slices, not ten frames.
     """
     slice_counts = {path: nifti.count_cines(str(path)) for path in paths}
-    volume_shapes = {
-        (*nifti.read_geometry(str(path)).shape[:3], 1) for path, count in slice_counts.items() if count > 1
-    }
+    stacks = [path for path, count in slice_counts.items() if count > 1]
+    time_point_shapes = {(*nifti.read_geometry(str(path)).shape[:3], 1) for path in stacks}
     for path, count in slice_counts.items():
         if count > 1:
-            yield from (
-                Media(nifti.SLICE_READER, (path,), slice_index=index, label=f"slice-{index + 1:02}")
-                for index in range(count)
-            )
-            continue
-        fault = ""
-        with suppress(DataError):  # `Media.read_header` raises it later
-            if volume_shapes and nifti.read_geometry(str(path)).shape in volume_shapes:
-                fault = cines.VOLUME_FAULT
-        yield Media("nifti", (path,), error_message=fault)
+            for index in range(count):
+                yield Media(nifti.SLICE_READER, (path,), slice_index=index, label=f"slice-{index + 1:02}")
+        elif time_point_shapes and _has_nifti_shape(path, time_point_shapes):
+            yield Media("nifti", (path,), error_message=cines.VOLUME_FAULT)
+        else:
+            yield Media("nifti", (path,))
+
+
+def _has_nifti_shape(path: Path, shapes: Collection[tuple[int, ...]]) -> bool:
+    try:
+        return nifti.read_geometry(str(path)).shape in shapes
+    except DataError:  # `Media.read_header` raises it later
+        return False
 
 
 def convert_cine(cine: cines.Cine) -> Media:

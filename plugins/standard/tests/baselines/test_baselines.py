@@ -10,14 +10,8 @@ from medvid.statistics.mixed_model import fit_mixed_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
-from medvid_standard.baselines.trivial import (
-    carry_forward,
-    constant,
-    find_best_threshold,
-    fit_constant_mask,
-    mixed_model,
-    trend,
-)
+from medvid_standard.baselines.history import carry_forward, mixed_model, trend
+from medvid_standard.baselines.trivial import constant, find_best_threshold, fit_constant_mask
 
 NAN = float("nan")
 

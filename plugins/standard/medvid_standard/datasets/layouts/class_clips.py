@@ -24,7 +24,8 @@ from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_standard.datasets.auxiliary_streams import drop_other_streams
-from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
+from medvid_standard.datasets.clip_fragments import join_folders
+from medvid_standard.datasets.clips import Media, group_into_clips, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders
 from medvid_standard.datasets.frame_series import group_series
 from medvid_standard.datasets.mask_detection import find_masks_among

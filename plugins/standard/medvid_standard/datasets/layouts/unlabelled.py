@@ -35,7 +35,8 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import get_format_spec
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_standard.datasets.clips import Media, join_folders, list_clips
+from medvid_standard.datasets.clip_fragments import join_folders
+from medvid_standard.datasets.clips import Media, list_clips
 from medvid_standard.datasets.folders import list_files, require_folder
 from medvid_standard.datasets.layouts.clip_patterns import find_base, list_matching_clips, list_selected_clips
 from medvid_standard.datasets.layouts.clip_search import (
