@@ -2,9 +2,15 @@
 
 Detector, tracker and their association rules come from the transformers library (Apache-2.0), unchanged. This wrapper
 turns each class into a text prompt, and the detected objects into class logits.
+
+A *phrase* is the text prompt of one class (``model.words``). A *session* is transformers' state for one clip: its
+frames, its phrases, and the tracker's memory. For each object and past frame, that memory holds a large feature map of
+the mask and a small vector, the *object pointer*. A *conditioning* frame is one on which the tracker was prompted with
+the object's mask.
+
+Shapes: B clips of T frames of H x W pixels, K classes, and low-resolution masks of h x w.
 """
 
-import string
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -14,23 +20,16 @@ from torch import Tensor, nn
 
 from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Batch
-from medvid_core.errors import CheckpointError, ConfigError
+from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.sam2_config import RANDOM_WEIGHTS
 from medvid_medivista_sam.sam3_config import SAM3Config
-from medvid_medivista_sam.wrapping import ABSENT_LOGIT, CHECKPOINT_FILES, LazyResizedFrames, Network
-
-MAX_TEXT_TOKENS = 32
-"""The length of SAM 3's text prompts."""
+from medvid_medivista_sam.sam3_network import build_network, create_processor
+from medvid_medivista_sam.wrapping import ABSENT_LOGIT, LazyResizedFrames
 
 _MasksByClass = list[list[Tensor]]
 """The result for one frame: for each class, the low-resolution logits [1,h,w] of each of its objects."""
-
-_ADVICE = (
-    "Accept Meta's terms at https://huggingface.co/facebook/sam3, download its .json files and model.safetensors, and "
-    "name their folder with model.weights=FOLDER."
-)
 
 _TRAINABLE_MODULES = ("vision_encoder.neck", "detr_encoder", "detr_decoder", "mask_decoder", "dot_product_scoring")
 """The detector's trainable modules. The image backbone is frozen, because the tracker depends on its features."""
@@ -55,10 +54,11 @@ class SAM3Video(nn.Module):
         output = wrapping.require_single_segmentation(outputs, "SAM 3")
         self.output_name = output.name
         self.has_background = len(output.classes) > 1
-        self.words = _resolve_phrases(config.words, output.classes[1:] if self.has_background else output.classes)
-        self.net, tokenizer = _build_tiny() if config.weights == RANDOM_WEIGHTS else _load(config.weights)
+        foreground_classes = output.classes[1:] if self.has_background else output.classes
+        self.words = _resolve_phrases(config.words, foreground_classes)
+        self.net, tokenizer = build_network(config.weights)
         self.pretrained = config.weights != RANDOM_WEIGHTS
-        self.processor = _create_processor(tokenizer, self.words)
+        self.processor = create_processor(tokenizer, self.words)
         self.net.eval().requires_grad_(False)
         for module_name in _TRAINABLE_MODULES:
             self.net.detector_model.get_submodule(module_name).requires_grad_(True)
@@ -110,14 +110,19 @@ class SAM3Video(nn.Module):
             self._prune_memory(session, output.frame_idx)
 
     def _prune_memory(self, session: Any, frame: int) -> None:
-        """Free the memories of frames that no later frame attends to. Prompted frames keep their object pointers."""
+        """Free what no frame after ``frame`` attends to, so that memory use does not grow with the video.
+
+        The tracker looks back ``num_maskmem`` frames for feature maps, and ``max_object_pointers_in_encoder`` frames
+        for object pointers. Of the older frames it reads only the conditioning ones: all their pointers, and the
+        feature maps of the latest ``max_cond_frame_num`` (of all, if that is not positive).
+        """
         config = self.net.tracker_model.config
         oldest_needed = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
-        for object_index, outputs in session.output_dict_per_obj.items():
-            _delete_frames_before(oldest_needed, outputs["non_cond_frame_outputs"])
+        for object_index, memory in session.output_dict_per_obj.items():
+            _delete_frames_before(oldest_needed, memory["non_cond_frame_outputs"])
             _delete_frames_before(oldest_needed, session.mask_inputs_per_obj[object_index])
             if config.max_cond_frame_num > 0:
-                conditioning = outputs["cond_frame_outputs"]
+                conditioning = memory["cond_frame_outputs"]
                 _reduce_to_object_pointers(conditioning, before=oldest_needed, num_kept=config.max_cond_frame_num)
         # The scores are small, but transformers copies all of them in every frame.
         _delete_frames_before(oldest_needed, session.obj_id_to_tracker_score_frame_wise)
@@ -146,7 +151,7 @@ def _delete_frames_before(first_kept_frame: int, by_frame: dict[int, Any]) -> No
 
 
 def _reduce_to_object_pointers(memories: dict[int, Any], before: int, num_kept: int) -> None:
-    """Keep only the object pointer of the memories ``before`` a frame, except for the latest ``num_kept`` of them."""
+    """Reduce the memories of frames earlier than ``before`` to object pointers; the last ``num_kept`` stay whole."""
     old_frames = sorted(frame for frame in memories if frame < before)
     for frame in old_frames[:-num_kept]:
         memories[frame] = {"object_pointer": memories[frame]["object_pointer"]}
@@ -154,8 +159,10 @@ def _reduce_to_object_pointers(memories: dict[int, Any], before: int, num_kept: 
 
 def _compute_best_detection_logits(detections: Any) -> Tensor:
     """Logits [1,h,w] of each pixel's likeliest detection: P(class present) x P(detection right) x P(pixel inside)."""
-    score = F.logsigmoid(detections.presence_logits.float()) + F.logsigmoid(detections.pred_logits.float())
-    log_p_by_detection = score[..., None, None] + F.logsigmoid(detections.pred_masks.float())
+    log_p_present = F.logsigmoid(detections.presence_logits.float())  # [1,1]
+    log_p_right = F.logsigmoid(detections.pred_logits.float())  # [1,detections]
+    log_p_inside = F.logsigmoid(detections.pred_masks.float())  # [1,detections,h,w]
+    log_p_by_detection = (log_p_present + log_p_right)[..., None, None] + log_p_inside
     log_p = log_p_by_detection.amax(1).clamp(max=-1e-7)  # p < 1 keeps the logit finite
     return log_p - torch.log(-torch.expm1(log_p))  # log(p) - log(1 - p)
 
@@ -164,7 +171,8 @@ def _merge_masks(masks: list[Tensor], size: Sequence[int]) -> Tensor | float:
     """Return the pixelwise maximum of several objects' logits [1,h,w], resized to the clip's size."""
     if not masks:
         return ABSENT_LOGIT
-    return F.interpolate(torch.stack(masks).float(), tuple(size), mode="bilinear", align_corners=False).amax((0, 1))
+    resized = F.interpolate(torch.stack(masks).float(), tuple(size), mode="bilinear", align_corners=False)
+    return resized.amax((0, 1))  # [objects,1,H,W] -> [H,W]
 
 
 def _resolve_phrases(configured_phrases: Sequence[str], classes: Sequence[str]) -> list[str]:
@@ -178,64 +186,3 @@ def _resolve_phrases(configured_phrases: Sequence[str], classes: Sequence[str]) 
             f"For example: {quote_setting('model.words', names)}"
         )
     return phrases
-
-
-def _create_processor(tokenizer: Any, phrases: Sequence[str]) -> Any:
-    """Create transformers' processor, for text prompts and postprocessing only; medvid prepares the frames."""
-    for phrase in phrases:
-        if len(tokenizer(phrase).input_ids) > MAX_TEXT_TOKENS:
-            raise ConfigError(
-                f"SAM 3 reads {MAX_TEXT_TOKENS} tokens, and {phrase!r} has more. Give shorter model.words."
-            )
-    library = _import_transformers()
-    return library.Sam3VideoProcessor(library.Sam3ImageProcessor(), library.Sam2VideoVideoProcessor(), tokenizer)
-
-
-def _load(weights: str) -> tuple[Network, Any]:
-    """Network and tokenizer from a local folder."""
-    folder = wrapping.require_weights_folder((*CHECKPOINT_FILES, "tokenizer.json"), weights, _ADVICE)
-    library = _import_transformers()
-    try:
-        tokenizer = library.CLIPTokenizer.from_pretrained(folder, local_files_only=True)
-    except Exception as error:  # damaged files fail in many ways
-        raise CheckpointError(f"The tokenizer in {folder} cannot be read: {error}. {_ADVICE}") from error
-    return wrapping.load_pretrained(library.Sam3VideoModel, folder, "SAM 3 for video", _ADVICE), tokenizer
-
-
-def _build_tiny() -> tuple[Network, Any]:
-    """Build a tiny untrained network and a character-level tokenizer."""
-    library = _import_transformers()
-    letters = [letter + end for letter in string.ascii_lowercase + string.digits for end in ("", "</w>")]
-    vocabulary = {token: token_id for token_id, token in enumerate(["<|startoftext|>", "<|endoftext|>", *letters])}
-    side = 56
-    width = 128
-    encoder = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    layers = {"hidden_size": width, "intermediate_size": 32, "num_layers": 1, "num_attention_heads": 2}
-    backbone = {**encoder, "image_size": side, "pretrain_image_size": side, "global_attn_indexes": [0]}
-    detector = {
-        "vision_config": {"backbone_config": {"model_type": "sam3_vit_model", **backbone}, "fpn_hidden_size": width},
-        "text_config": {**encoder, "vocab_size": len(vocabulary), "bos_token_id": 0, "eos_token_id": 1},
-        "geometry_encoder_config": {**layers, "roi_size": 1},
-        "detr_encoder_config": layers,
-        "detr_decoder_config": {**layers, "num_queries": 2},
-        "mask_decoder_config": {"hidden_size": width},
-    }
-    config = library.Sam3VideoConfig(
-        detector_config=detector,
-        tracker_config={"vision_config": {"fpn_hidden_size": width}, **wrapping.make_tiny_tracker_config(side, width)},
-        low_res_mask_size=4 * side // 14,
-        # untrained, it scores about 0.25, and would find nothing
-        score_threshold_detection=0.1,
-        new_det_thresh=0.1,
-    )
-    net = library.Sam3VideoModel(config)
-    nn.init.constant_(net.tracker_model.mask_decoder.pred_obj_score_head.proj_out.bias, 10.0)  # or it hides objects
-    return net, library.CLIPTokenizer(vocab=vocabulary)
-
-
-def _import_transformers() -> Any:
-    """Import transformers, after checking that it provides SAM 3."""
-    wrapping.import_modeling("sam3_video")
-    import transformers
-
-    return transformers

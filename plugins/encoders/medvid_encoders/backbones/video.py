@@ -5,6 +5,14 @@ checkpoints come in two layouts, the authors' and transformers'; ``convert`` acc
 
     blocks.0.attn.qkv.weight            V-JEPA 2, as its authors name it
     layer.0.attention.query.weight      the first third of that tensor in transformers
+
+The base class `Encoder` stores three arguments, and then calls ``build``: ``window``, the frames read at once;
+``size``, their height and width; and ``design``, the published architecture. ``design.window`` and ``design.size`` are
+those of the pretraining, and ``design.sizes`` are arguments for transformers' configuration, such as ``hidden_size``.
+
+A subclass sets ``patch`` (pixels per token side), ``time_stride`` (frames per token), ``width`` and ``pooled_width``
+(channels of a token and of the pooled vector), and ``unused`` (checkpoint keys to skip, with the reason). ``grid``, the
+rows and columns of tokens, follows from ``size`` and ``patch``. The input is [B,window,3,H,W].
 """
 
 import math

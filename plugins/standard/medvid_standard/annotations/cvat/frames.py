@@ -6,13 +6,17 @@ A *track* follows one object. `sort_track` sorts its shapes into three kinds:
 - An *exit* is a keyframe on which the annotator marked the object as gone. Its frame is labelled too.
 - *trailing* shapes are copies of the last keyframe, which nobody drew. They do not make a frame labelled.
 
+A frame is *labelled* if its objects are known, and *empty* if it is labelled and has no shapes. A frame becomes empty
+through an exit, or through a tag that says so (``task.empty_tags``). Shapes and such tags have an *origin*: a person,
+or ``"model"`` for automatic annotation. The *shown* frames are those that CVAT displayed, such as every fifth.
+
 The video is usually the one that CVAT was given. It may also be a folder of the frames that CVAT has exported, which
 can lack some frames; CVAT's frame numbers are then replaced by indices in that folder.
 """
 
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,7 +39,10 @@ _PARTIAL_COVERAGE = Remark("note", "The CVAT task or job covers a part of the vi
 
 
 def fit_task_to_video(task: CvatTask, base: VideoAnnotation, case: Case) -> VideoAnnotation:
-    """Return ``base``, which names the file and the video, with the annotations of a task on the frames of ``case``."""
+    """Return the annotations of a task on the frames of ``case``.
+
+    ``base`` only names the annotation file and the video; the result is a copy of it with the annotations filled in.
+    """
     index_by_frame = _index_exported_frames(task, base, case)
     is_folder_of_exported_frames = bool(index_by_frame)
     if is_folder_of_exported_frames:
@@ -44,8 +51,11 @@ def fit_task_to_video(task: CvatTask, base: VideoAnnotation, case: Case) -> Vide
 
     annotation = _annotate_frames(task, base, case, last_frame=case.frames - 1)
     shown = task.shown_frames or range(case.frames)
-    is_partly_shown = shown.start > 0 or shown[-1] + shown.step < case.frames
-    return replace(annotation, notes=(*annotation.notes, _PARTIAL_COVERAGE)) if is_partly_shown else annotation
+    starts_late = shown.start > 0
+    ends_early = shown[-1] + shown.step < case.frames
+    if starts_late or ends_early:
+        return replace(annotation, notes=(*annotation.notes, _PARTIAL_COVERAGE))
+    return annotation
 
 
 def _annotate_frames(task: CvatTask, base: VideoAnnotation, case: Case, last_frame: int) -> VideoAnnotation:
@@ -68,7 +78,8 @@ def _annotate_frames(task: CvatTask, base: VideoAnnotation, case: Case, last_fra
 
 def _reject_frames_beyond(last_frame: int, task: CvatTask, base: VideoAnnotation, case: Case) -> None:
     """Raise a `DataError` if a shape lies after the last frame of the video."""
-    if beyond_end := [frame for frame in task.list_frames_with_shapes() if frame > last_frame]:
+    beyond_end = [frame for frame in task.list_frames_with_shapes() if frame > last_frame]
+    if beyond_end:
         raise DataError(
             f"{base.file}: frame {min(beyond_end)} is annotated, but the video {case.case_id} ends with frame "
             f"{last_frame}. Give the very video that was annotated."
@@ -77,23 +88,32 @@ def _reject_frames_beyond(last_frame: int, task: CvatTask, base: VideoAnnotation
 
 def _combine_tracks(tracks: Sequence[SortedTrack], task: CvatTask, base: VideoAnnotation) -> VideoAnnotation:
     """Return ``base`` with its labelled frames: those with a visible shape, with an exit, or tagged as empty."""
-    manually_empty_frames = {frame for frame, origin in task.empty_tags.items() if origin != "model"}
+    tagged_empty_by_person = {frame for frame, origin in task.empty_tags.items() if origin != "model"}
     frames = {
-        frame: list_shapes(frame_shapes, is_manually_empty=frame in manually_empty_frames)
+        frame: list_shapes(frame_shapes, is_manually_empty=frame in tagged_empty_by_person)
         for frame, frame_shapes in _group_by_labelled_frame(tracks, task).items()
     }
     empty_frames = {frame for frame, shapes in frames.items() if not shapes}
     exits = [track_exit for track in tracks for track_exit in track.exits]
-    manual_exit_frames = {track_exit.frame for track_exit in exits if track_exit.shape.origin != "model"}
-    empty_by_model = empty_frames - manually_empty_frames - manual_exit_frames
+    exited_by_person = {track_exit.frame for track_exit in exits if track_exit.shape.origin != "model"}
+    empty_by_exit_only = empty_frames - task.empty_tags.keys()
+    return replace(
+        base,
+        frames=frames,
+        empty_by_model=frozenset(empty_frames - tagged_empty_by_person - exited_by_person),
+        # On these frames, just the classes of the tracks that end are known to be absent.
+        ended_track_labels=_group_exit_labels(exits, empty_by_exit_only),
+    )
 
-    # On a frame that is empty only because tracks end there, just the classes of those tracks are known to be absent.
-    ended_labels: dict[int, frozenset[str]] = {}
+
+def _group_exit_labels(exits: Sequence[FrameShape], frames: Container[int]) -> dict[int, frozenset[str]]:
+    """Return for each of these frames the labels of the tracks that exit on it."""
+    labels_by_frame: dict[int, frozenset[str]] = {}
     for track_exit in exits:
         frame = track_exit.frame
-        if frame in empty_frames and frame not in task.empty_tags:
-            ended_labels[frame] = ended_labels.get(frame, frozenset()) | {track_exit.shape.label}
-    return replace(base, frames=frames, empty_by_model=frozenset(empty_by_model), ended_track_labels=ended_labels)
+        if frame in frames:
+            labels_by_frame[frame] = labels_by_frame.get(frame, frozenset()) | {track_exit.shape.label}
+    return labels_by_frame
 
 
 def _group_by_labelled_frame(tracks: Sequence[SortedTrack], task: CvatTask) -> dict[int, list[FrameShape]]:
@@ -107,17 +127,18 @@ def _group_by_labelled_frame(tracks: Sequence[SortedTrack], task: CvatTask) -> d
     """
     visible = [frame_shape for track in tracks for frame_shape in track.visible]
     exit_frames = {track_exit.frame for track in tracks for track_exit in track.exits}
-    track_frames = exit_frames | {frame_shape.frame for frame_shape in visible}
+    visible_or_exit_frames = exit_frames | {frame_shape.frame for frame_shape in visible}
     reviewed_frames = exit_frames | {
         frame_shape.frame for frame_shape in visible if frame_shape.keyframe or frame_shape.shape.is_outline
     }
 
-    shapes_by_frame: dict[int, list[FrameShape]] = {frame: [] for frame in sorted({*track_frames, *task.empty_tags})}
+    labelled_frames = sorted({*visible_or_exit_frames, *task.empty_tags})
+    shapes_by_frame: dict[int, list[FrameShape]] = {frame: [] for frame in labelled_frames}
     for track in tracks:
         for frame_shape in track.visible:
             shapes_by_frame[frame_shape.frame].append(frame_shape)
         for frame_shape in track.trailing:
-            allowed_frames = reviewed_frames if frame_shape.shape.is_outline else track_frames
+            allowed_frames = reviewed_frames if frame_shape.shape.is_outline else visible_or_exit_frames
             if frame_shape.frame in allowed_frames and frame_shape.frame not in task.empty_tags:
                 shapes_by_frame[frame_shape.frame].append(frame_shape)
     return shapes_by_frame
@@ -130,7 +151,11 @@ def list_shapes(frame_shapes: Sequence[FrameShape], is_manually_empty: bool) -> 
 
 
 def _find_deleted_frames(task: CvatTask, shown: range) -> set[int]:
-    """Return the frames that were deleted in CVAT: those missing from its list of images, or from within a track."""
+    """Return the frames that were deleted in CVAT.
+
+    CVAT's format for images lists every frame that is left. Its format for videos has a shape on every frame of a track
+    while the object is visible, so a track with shapes on the frames 3, 4 and 7 shows that 5 and 6 were deleted.
+    """
     if not task.is_written_by_cvat:
         return set()
     if task.listed_frames:
@@ -155,12 +180,15 @@ def _index_exported_frames(task: CvatTask, base: VideoAnnotation, case: Case) ->
     if source.reader != "frames":
         return {}
     names = [Path(path).name for path in source.paths]
-    numbers = [int(match[1]) - task.frame_offset for match in map(FRAME_IMAGE_NAME.fullmatch, names) if match]
+    matches = [FRAME_IMAGE_NAME.fullmatch(name) for name in names]
+    # The export of a project numbers its images across tasks, and so adds an offset.
+    numbers = [int(match[1]) - task.frame_offset for match in matches if match]
     are_all_numbered = len(numbers) == len(names)
     are_all_shown = task.shown_frames and set(numbers) <= set(task.shown_frames)
     if task.is_video and are_all_numbered and are_all_shown:
         return {number: index for index, number in enumerate(numbers)}
-    if task.is_video is False and names != sorted(names):
+    is_task_of_images = task.is_video is False  # None: unknown
+    if is_task_of_images and names != sorted(names):
         raise DataError(
             f"{base.file} counts frames without naming them, and CVAT may have put the images of {case.case_id} in "
             'alphabetical order, which is not that of their numbers. Export the task as "CVAT for images 1.1".'
@@ -173,7 +201,8 @@ def _renumber_frames(
 ) -> VideoAnnotation:
     """Replace CVAT's frame numbers by indices in a folder of exported frames, which may lack some of them."""
     tagged_frames = [frame for frame, _ in task.tags]
-    if missing := [frame for frame in (*annotation.frames, *tagged_frames) if frame not in index_by_frame]:
+    missing = [frame for frame in (*annotation.frames, *tagged_frames) if frame not in index_by_frame]
+    if missing:
         raise DataError(f"{annotation.file}: frame {missing[0]} is annotated, but {case.case_id} has no image of it.")
     return replace(
         annotation,

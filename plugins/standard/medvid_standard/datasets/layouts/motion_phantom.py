@@ -11,12 +11,18 @@ The setting ``question`` selects the task:
 | ``stall`` | anomaly ``stall`` | several beats; the heart may stand still for a while in mid-motion |
 | ``phase`` | frame_classification ``phase`` | systole or diastole of each frame |
 | ``progression`` | regression ``next_ejection_fraction``, percent | a patient's visits, one after the other |
+
+Terms: the `Anatomy` is the shape of a heart and the probe's position. A `Rhythm` gives the times of its beats. A
+`Recording` holds all parameters to render one clip of that heart, and a `Film` the recordings of one case. *Diastasis*
+is the heart's normal rest in diastole. Ejection fractions are in percent, and names that end in ``_s`` in seconds.
+
+All cases of a patient draw from one random generator, so the order of the draws determines the data.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -115,7 +121,7 @@ class _Patient:
         self.rng = np.random.default_rng([config.seed, number])
         self.anatomy = sample_anatomy(self.rng, config)
         self.ejection_fraction = float(self.rng.uniform(*config.ejection_fraction))
-        self.phase = float(self.rng.uniform())  # where in a beat the recording starts
+        self.start_in_beat = float(self.rng.uniform())  # where the recording starts, as a fraction of a beat
         self.name = f"{config.question.replace('_', '-')}-{number:05d}"
 
     @property
@@ -124,12 +130,11 @@ class _Patient:
 
     @property
     def regular_rhythm(self) -> rhythms.Rhythm:
-        return rhythms.make_regular_rhythm(self.anatomy.heart_rate_bpm, self.num_beats, self.phase)
+        return rhythms.make_regular_rhythm(self.anatomy.heart_rate_bpm, self.num_beats, self.start_in_beat)
 
     @property
     def num_beats(self) -> int:
-        _, num_beats = self.config.length
-        return num_beats
+        return self.config.length.beats
 
     @property
     def is_abnormal(self) -> bool:
@@ -141,10 +146,20 @@ class _Patient:
         """Return the seed for rendering a visit, which is independent of the generator of the parameters."""
         return (self.config.seed, self.number, visit + 1)
 
+    def make_rhythm(self, intervals: rhythms.Doubles) -> rhythms.Rhythm:
+        """Return a rhythm with these intervals between beats, in units of the patient's normal interval."""
+        return rhythms.make_rhythm_from_intervals(self.anatomy.heart_rate_bpm, intervals, self.start_in_beat)
+
     def simulate_recording(
         self, rhythm: rhythms.Rhythm, heart_time_s: rhythms.Doubles | None = None, opening: float | None = None
     ) -> Recording:
-        """Return one recording of this patient."""
+        """Return one recording of this patient.
+
+        Args:
+            rhythm: the times of the beats.
+            heart_time_s: the time in the rhythm that each frame shows; by default the frame's own time.
+            opening: how far the mitral valve is open in all frames; by default it moves with the beat.
+        """
         return make_recording(
             self.config, self.anatomy, self.ejection_fraction, rhythm, self.get_seed(), heart_time_s, opening
         )
@@ -185,7 +200,8 @@ def _make_order_cases(patient: _Patient) -> list[Case]:
 def sample_shuffled_order(rng: np.random.Generator, num_frames: int) -> tuple[int, ...]:
     """Sample a permutation of frames that is not a heartbeat at any speed, direction or start: its steps are unequal.
 
-    No step from frame to frame, counted around the beat, covers more than a quarter of the positions (at least two).
+    A *step* is the difference between successive frame numbers, modulo ``num_frames``: [0, 2, 4, 1, 3] has only steps
+    of 2, and is a beat at double speed. No step may occur more than ``num_frames // 4`` times, but twice is allowed.
     """
     while True:
         order = rng.permutation(num_frames)
@@ -204,32 +220,35 @@ def _make_ejection_fraction_cases(patient: _Patient) -> list[Case]:
 
 def _make_study_cases(patient: _Patient) -> list[Case]:
     """Return two to six clips of one heart, in random views. At least one shows the heart; others may be only noise."""
+    num_clips = int(patient.rng.integers(2, 7))
+    guaranteed_clip = int(patient.rng.integers(num_clips))
+    return [_make_study_clip(patient, number, may_miss=number != guaranteed_clip) for number in range(num_clips)]
+
+
+def _make_study_clip(patient: _Patient, number: int, may_miss: bool) -> Case:
+    """Return one clip of a study, in a random view. If the probe misses the heart, the clip shows only noise."""
     rng = patient.rng
     config = patient.config
-    cases = []
-    num_clips = int(rng.integers(2, 7))
-    guaranteed_clip = int(rng.integers(num_clips))
-    for number in range(num_clips):
-        view = str(rng.choice(list(_VIEWS)))
-        tilt, miss_probability = _VIEWS[view]
-        anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
-        rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, patient.num_beats, float(rng.uniform()))
-        is_missed = rng.random() < miss_probability and number != guaranteed_clip
-        ejection_fraction = _MISSED_EJECTION_FRACTION if is_missed else patient.ejection_fraction
-        recording = make_recording(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))
-        if is_missed:
-            hidden_heart = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
-            recording = replace(recording, heart=hidden_heart, noise_db=config.noise_db + _MISSED_EXTRA_NOISE_DB)
-        case = _make_case(
-            patient,
-            f"{patient.name}-{number}",
-            Film((recording,)),
-            study_id=patient.name,
-            targets={"ejection_fraction": patient.ejection_fraction},
-            metadata={"shows": "noise" if is_missed else "heart"},
-        )
-        cases.append(replace(case, view=view))
-    return cases
+    view = str(rng.choice(list(_VIEWS)))
+    tilt, miss_probability = _VIEWS[view]
+    anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
+    rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, patient.num_beats, float(rng.uniform()))
+    is_missed = rng.random() < miss_probability and may_miss
+
+    ejection_fraction = _MISSED_EJECTION_FRACTION if is_missed else patient.ejection_fraction
+    recording = make_recording(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))
+    if is_missed:
+        hidden_heart = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
+        recording = replace(recording, heart=hidden_heart, noise_db=config.noise_db + _MISSED_EXTRA_NOISE_DB)
+    case = _make_case(
+        patient,
+        f"{patient.name}-{number}",
+        Film((recording,)),
+        study_id=patient.name,
+        targets={"ejection_fraction": patient.ejection_fraction},
+        metadata={"shows": "noise" if is_missed else "heart"},
+    )
+    return replace(case, view=view)
 
 
 def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
@@ -240,24 +259,23 @@ def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
     """
     rng = patient.rng
     beats = patient.num_beats
-    intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)  # between beats, in units of the normal interval
-    early_beat = -1  # the index of no beat
-    kind = "normal"
-    if patient.is_abnormal:
-        kind = str(rng.choice(["premature", "irregular"]))
+    # The intervals between beats, in units of the normal interval. There are more than the clip shows.
+    intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)
+    kind = str(rng.choice(["premature", "irregular"])) if patient.is_abnormal else "normal"
     if kind == "premature":
         early_beat = int(rng.integers(2, beats))
-        coupling = float(rng.uniform(0.65, 0.8))  # the shortened interval; the pause after it makes up for it
-        intervals[early_beat - 1] = coupling
-        intervals[early_beat] = 2.0 - coupling
+        short_interval = float(rng.uniform(0.65, 0.8))
+        intervals[early_beat - 1] = short_interval
+        intervals[early_beat] = 2.0 - short_interval  # the pause: both together last two normal intervals
+        rhythm = patient.make_rhythm(intervals)
+        abnormal_frames = rhythm.beat(patient.times_s) == early_beat
     elif kind == "irregular":
-        intervals = rng.uniform(0.65, 1.35, 2 * beats + 3)
-    rhythm = rhythms.make_rhythm_from_intervals(patient.anatomy.heart_rate_bpm, intervals, patient.phase)
-    if kind == "irregular":
-        is_abnormal = np.ones(len(patient.times_s), bool)
+        rhythm = patient.make_rhythm(rng.uniform(0.65, 1.35, 2 * beats + 3))
+        abnormal_frames = np.ones(len(patient.times_s), bool)
     else:
-        is_abnormal = rhythm.beat(patient.times_s) == early_beat
-    return [_make_anomaly_case(patient, "arrhythmia", patient.simulate_recording(rhythm), is_abnormal, kind)]
+        rhythm = patient.make_rhythm(intervals)
+        abnormal_frames = np.zeros(len(patient.times_s), bool)
+    return [_make_anomaly_case(patient, "arrhythmia", patient.simulate_recording(rhythm), abnormal_frames, kind)]
 
 
 def _make_stall_cases(patient: _Patient) -> list[Case]:
@@ -270,7 +288,7 @@ def _make_stall_cases(patient: _Patient) -> list[Case]:
     times = patient.times_s
     if not patient.is_abnormal:
         recording = patient.simulate_recording(rhythm, heart_time_s=times)
-        num_frames, _ = patient.config.length
+        num_frames = patient.config.length.frames
         return [_make_anomaly_case(patient, "stall", recording, np.zeros(num_frames, bool), kind="normal")]
     start_s, duration_s = _sample_stall(patient, rhythm)
     is_stalled = (times >= start_s) & (times < start_s + duration_s)
@@ -300,15 +318,15 @@ def _sample_stall(patient: _Patient, rhythm: rhythms.Rhythm) -> tuple[float, flo
 
 
 def _make_anomaly_case(
-    patient: _Patient, output: str, recording: Recording, is_abnormal: npt.NDArray[np.bool_], kind: str
+    patient: _Patient, output: str, recording: Recording, abnormal_frames: npt.NDArray[np.bool_], kind: str
 ) -> Case:
     return _make_case(
         patient,
         patient.name,
         Film((recording,)),
         stratum=kind,
-        targets={output: int(is_abnormal.any())},
-        frame_targets={output: tuple(is_abnormal.astype(float).tolist())},
+        targets={output: int(abnormal_frames.any())},
+        frame_targets={output: tuple(abnormal_frames.astype(float).tolist())},
     )
 
 
@@ -325,37 +343,48 @@ def _make_progression_cases(patient: _Patient) -> list[Case]:
 
     Each patient has an individual drift. The history contains the measurements at the visits so far, with an error.
     """
+    course = _sample_course(patient)
+    past_times_s = course.times_s[:-1]
+    past_fractions = course.ejection_fractions[:-1]
+    num_visits = len(past_times_s)
+    recordings = tuple(_record_visit(patient, number, float(past_fractions[number])) for number in range(num_visits))
+    measured_fractions = past_fractions + patient.config.measurement_noise * patient.rng.standard_normal(num_visits)
+    history = tuple(zip(past_times_s.tolist(), measured_fractions.tolist(), strict=True))
+    frame_times_s = past_times_s[:, None] + patient.times_s  # [visits,frames]
+    case = _make_case(
+        patient,
+        patient.name,
+        Film(recordings),
+        visit_time=f"{float(course.times_s[-1]):.0f}",
+        times_s=tuple(frame_times_s.ravel().tolist()),
+        targets={"next_ejection_fraction": float(course.ejection_fractions[-1])},
+        history={"next_ejection_fraction": history},
+        metadata={"slope_per_year": f"{course.slope_per_year:.3f}", "visits": str(num_visits)},
+    )
+    return [case]
+
+
+class _Course(NamedTuple):
+    """The true ejection fractions of a patient at the recorded visits and, last, at the visit to forecast."""
+
+    times_s: rhythms.Doubles
+    ejection_fractions: rhythms.Doubles
+    slope_per_year: float
+
+
+def _sample_course(patient: _Patient) -> _Course:
+    """Sample a linear trend with noise. The gaps between visits vary, except for the last, which is the nominal one."""
     rng = patient.rng
     config = patient.config
     min_visits, max_visits = config.visits
     num_visits = int(rng.integers(min_visits, max_visits + 1))
     interval_s = config.visit_interval_days * _DAY_S
-    # The times and the true ejection fractions have one more entry than there are recordings: the visit to forecast.
     gaps_s = interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0)
-    visit_times_s = np.concatenate([[0.0], np.cumsum(gaps_s)])
-    slope = float(rng.normal(*config.slope_per_year))
-    true_fractions = (
-        patient.ejection_fraction
-        + slope * visit_times_s / _YEAR_S
-        + config.visit_noise * rng.standard_normal(num_visits + 1)
-    )
-    true_fractions = np.clip(true_fractions, *EJECTION_LIMITS)
-    recordings = tuple(_record_visit(patient, number, float(true_fractions[number])) for number in range(num_visits))
-    measured_fractions = true_fractions[:-1] + config.measurement_noise * rng.standard_normal(num_visits)
-    next_s = float(visit_times_s[-1])
-    case = _make_case(
-        patient,
-        patient.name,
-        Film(recordings),
-        visit_time=f"{next_s:.0f}",
-        times_s=tuple((visit_times_s[:-1, None] + patient.times_s).ravel().tolist()),
-        targets={"next_ejection_fraction": float(true_fractions[-1])},
-        history={
-            "next_ejection_fraction": tuple(zip(visit_times_s[:-1].tolist(), measured_fractions.tolist(), strict=True))
-        },
-        metadata={"slope_per_year": f"{slope:.3f}", "visits": str(num_visits)},
-    )
-    return [case]
+    times_s = np.concatenate([[0.0], np.cumsum(gaps_s)])
+    slope_per_year = float(rng.normal(*config.slope_per_year))
+    trend = patient.ejection_fraction + slope_per_year * times_s / _YEAR_S
+    noise = config.visit_noise * rng.standard_normal(num_visits + 1)
+    return _Course(times_s, np.clip(trend + noise, *EJECTION_LIMITS), slope_per_year)
 
 
 def _record_visit(patient: _Patient, number: int, ejection_fraction: float) -> Recording:

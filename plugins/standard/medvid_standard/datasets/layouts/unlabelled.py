@@ -18,11 +18,17 @@ clinic/
 2. It reads the header of each clip, which gives a `Case`. An unreadable clip is skipped, and the reason is recorded.
 3. It replaces the names of DICOM clips with pseudonyms.
 
-A *disc* is a hospital's export of DICOM files, such as a CD, and is recognised by its file ``DICOMDIR``.
+Terms:
+
+- A *disc* is a hospital's export of DICOM files, such as a CD, and is recognised by its file ``DICOMDIR``.
+- A *still* is an image that is a case of its own, rather than a frame of a video.
+- The *base* of a path (`find_base`) is the folder to which the names of cases are relative.
+- A clip's ``origin`` is its only file, or the folder of its files. Its ``label``, such as ``slice-03``, tells it apart
+  from other clips of that origin.
 """
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -54,6 +60,10 @@ from medvid_standard.formats.detect import clip_reader
 
 Divide = Callable[[Media], list[Media]]
 """A function that may divide a clip into several, such as a folder of unrelated images into one clip per image."""
+
+
+def _keep_whole(clip: Media) -> list[Media]:
+    return [clip]
 
 
 class _ReadableClip(NamedTuple):
@@ -108,7 +118,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
         return list_videos_at(path, divide=divide)
     try:
         top_level_index = list_videos_at(path, divide=divide)
-    except DataError:
+    except DataError:  # the folder itself has no videos
         return list_videos_at(path, nested=True, divide=divide)
     note = f"The videos in {counted(len(subfolders), 'subfolder')} are skipped; predict finds them with dataset=videos."
     return replace(top_level_index, notes=(note,))
@@ -130,7 +140,7 @@ def list_videos_at(
     path: Path,
     nested: bool = False,
     volumes: bool = False,
-    divide: Divide = lambda media: [media],
+    divide: Divide = _keep_whole,
     selected_paths: Sequence[Path] = (),
     by_recording: bool = True,
 ) -> Index:
@@ -157,18 +167,28 @@ def list_videos_at(
     readable, unreadable = _find_cases(path, nested, volumes, divide, selected_paths)
     pseudonymiser = _DicomPseudonymiser(find_base(path))
     cases = [pseudonymiser.rename_case(case, clip) for case, clip in readable]
+    skipped = _list_skipped(unreadable, path, pseudonymiser)
+    if by_recording:
+        listing = Listing(path, LAYOUT, skipped=skipped)
+        cases = listing.divide(cases)  # adds the cases that it cannot divide to `skipped`
+    return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=pseudonymiser.real_paths)
+
+
+def _list_skipped(
+    unreadable: Mapping[str, _UnreadableClip], path: Path, pseudonymiser: _DicomPseudonymiser
+) -> dict[str, str]:
+    """Return name → reason for the unreadable clips. DICOM files, and folders that hold any, get pseudonyms."""
     skipped = {}
     for name, (reason, clip) in unreadable.items():
         if is_dicom(clip):
-            skipped[pseudonymiser.make_pseudonym(clip.paths[0], clip)] = reason
+            file_pseudonym = pseudonymiser.make_pseudonym(clip.paths[0], clip)
+            skipped[file_pseudonym] = reason
         elif _is_folder_with_dicom(path / name):
             folder_pseudonym = pseudonymiser.make_pseudonym(path / name, clip)
             skipped[folder_pseudonym] = "its folder cannot be read as one cine: give its files one by one"
         else:
             skipped[name] = reason
-    if by_recording:
-        cases = Listing(path, LAYOUT, skipped).divide(cases)  # adds the cases that it cannot divide to `skipped`
-    return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=pseudonymiser.real_paths)
+    return skipped
 
 
 class _DicomPseudonymiser:
@@ -188,17 +208,20 @@ class _DicomPseudonymiser:
         if not is_dicom(clip):
             return case
         case_id = self.make_pseudonym(clip.paths[0], clip, case.study_uid)
-        # If the header names no patient, the group is the name of the file, which must be hidden too.
-        # All slices of that file then share the pseudonym of the first.
         is_group_a_file_name = clip.format_name(case.group_id) == case.case_id
-        group_id = self._group_pseudonyms.setdefault(case.group_id, case_id) if is_group_a_file_name else case.group_id
+        if not is_group_a_file_name:
+            return replace(case, case_id=case_id)
+        # The header names no patient, so the group is the name of the file, which must be hidden too.
+        # All slices of that file share the pseudonym of the first as their group.
+        group_id = self._group_pseudonyms.setdefault(case.group_id, case_id)
         return replace(case, case_id=case_id, group_id=group_id)
 
     def make_pseudonym(self, path: Path, clip: Media, study_uid: str = "") -> str:
         """Return the pseudonym of a clip, given its first file or its folder, and record it in `real_paths`."""
-        # The slices of one file differ in the index of their first frame within that file.
-        first_frame = f"/{clip.frame_indices[0]}" if clip.frame_indices and clip.label else ""
-        name = pseudonym("file", f"{study_uid}/{path.relative_to(self._base).as_posix()}{first_frame}")
+        identity = f"{study_uid}/{path.relative_to(self._base).as_posix()}"
+        if clip.frame_indices and clip.label:  # the slices of one file differ in the index of their first frame
+            identity += f"/{clip.frame_indices[0]}"
+        name = pseudonym("file", identity)
         is_one_of_several_in_path = bool(clip.label) and clip.origin == path
         label_suffix = f" ({clip.label})" if is_one_of_several_in_path else ""
         self.real_paths[name] = f"{path.absolute()}{label_suffix}"
@@ -209,21 +232,21 @@ def _find_cases(
     path: Path,
     nested: bool,
     volumes: bool = False,
-    divide: Divide = lambda media: [media],
+    divide: Divide = _keep_whole,
     selected_paths: Sequence[Path] = (),
 ) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
     """Return the readable clips, and the unreadable ones by name. The arguments are those of `list_videos_at`."""
     is_on_disc = _is_disc(path)
     if selected_paths:
         clips = _divide_all(list_selected_clips(selected_paths), divide)
-    elif not path.exists():
+    elif not path.exists():  # a wildcard pattern
         clips = _divide_all(list_matching_clips(path), divide)
     elif path.is_file():
         clips = locate_all(path.parent, path.name)
     elif is_on_disc:
         clips = _divide_all(list_nested_dicom_clips(path), divide)
-    elif not nested and list_files(path, frames.SUFFIXES):
-        return _read_image_folder(path, divide), {}
+    elif not nested and _has_images(path):
+        return _read_image_folder(path, divide), {}  # with no unreadable clips: an error is raised instead
     else:
         clips = _divide_all(search_folder(path, nested, volumes), divide)
     clips = join_folders(clips)
@@ -272,6 +295,10 @@ def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableCli
         else:
             readable.append(_ReadableClip(case, clip))
     return readable, unreadable
+
+
+def _has_images(folder: Path) -> bool:
+    return bool(list_files(folder, frames.SUFFIXES))
 
 
 def _is_folder_with_dicom(path: Path) -> bool:

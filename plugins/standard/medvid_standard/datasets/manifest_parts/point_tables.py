@@ -11,11 +11,13 @@ Clip a.mp4 gets ``{(0, "apex"): (112.5, 40)}``, since its base is not visible, a
 The columns ``video`` and ``visibility`` are optional. DeepLabCut's format, which has columns for each point, is first
 converted to this one by `deeplabcut_table`.
 
+Two tables are involved. The *manifest* lists the videos (`ManifestVideo`) and names the table of points of each. A
+``row`` is the number of a row in the table of points, except for ``video.row``, which is one in the manifest.
+
 Functions with a parameter ``notes`` append warnings for the user to that list. They end up in `PointFile.notes`.
 """
 
-import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -31,9 +33,9 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     FRAME_COLUMN,
     read_frame_numbers,
 )
+from medvid_standard.datasets.manifest_parts.point_positions import read_positions
 from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, match_videos
 from medvid_standard.tables import ParsedTable, open_table
-from medvid_standard.tables.numbers import parse_number_cell
 
 # Each column, with the other headers that are accepted for it.
 _REQUIRED_COLUMNS = {
@@ -50,9 +52,6 @@ _OPTIONAL_COLUMNS = {
     "image_height": ("frame_height", "video_height", "original_height", "img_height"),
     "video": (*CLIP_COLUMN["video"], *COLUMNS["video"]),
 }
-_FLAG_BY_WORD = dict.fromkeys(("true", "yes", "y", "visible", "occluded", "wahr"), 1.0)
-_FLAG_BY_WORD |= dict.fromkeys(("false", "no", "n", "invisible", "not visible", "hidden", "absent", "falsch"), 0.0)
-_COCO_VISIBILITY_FLAGS = {0, 1, 2}
 
 
 @dataclass(frozen=True)
@@ -90,27 +89,38 @@ def read_point_table(
 ) -> Iterator[tuple[int, PointFile]]:
     """Read a table, and yield (row number in the manifest, keypoints) for each of the videos that refer to it."""
     description = "the table of points"  # not its file name, so that the notes are the same for all cases
-    table_by_body_part, image_by_row = open_body_parts(path, description)  # empty unless it is DeepLabCut's format
-    tables = list(table_by_body_part.values())
-    if not tables:
-        tables = [open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS, description=description)]
-    notes: list[Note] = []
-    keypoints_by_row: dict[int, list[_Keypoint]] = {}
-    for table in tables:
-        for row, keypoint in _read_keypoints(table, min_likelihood, notes).items():
-            keypoints_by_row.setdefault(row, []).append(keypoint)
+    table_by_body_part, image_by_row = open_body_parts(path, description)
+    is_deeplabcut = bool(table_by_body_part)
+    if is_deeplabcut:
+        body_part_tables = list(table_by_body_part.values())
+        keypoints_by_row, notes = _merge_keypoints(body_part_tables, min_likelihood)
+        # DeepLabCut has no column for the video, so the path of each row's image identifies it.
+        video_cells = [(row, {"video": str(image_by_row.get(row, ""))}) for row in keypoints_by_row]
+        table = replace(body_part_tables[-1], rows=video_cells)
+    else:
+        table = open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS, description=description)
+        keypoints_by_row, notes = _merge_keypoints([table], min_likelihood)
 
-    table = tables[-1]
-    if table_by_body_part:  # DeepLabCut has no column for the video, so the path of each row's image identifies it
-        table = replace(table, rows=[(row, {"video": str(image_by_row.get(row, ""))}) for row in keypoints_by_row])
     for video, video_table in _divide_by_video(table, videos).items():
         point_file = _collect_points(video_table, keypoints_by_row, list(notes))
         yield video.row, replace(point_file, point_names=tuple(table_by_body_part), image_by_row=image_by_row)
 
 
+def _merge_keypoints(
+    tables: Sequence[ParsedTable], min_likelihood: float
+) -> tuple[dict[int, list[_Keypoint]], list[Note]]:
+    """Return the keypoints of each row, at most one from each table, and the distinct warnings about them."""
+    notes: list[Note] = []
+    keypoints_by_row: dict[int, list[_Keypoint]] = {}
+    for table in tables:
+        for row, keypoint in _read_keypoints(table, min_likelihood, notes).items():
+            keypoints_by_row.setdefault(row, []).append(keypoint)
+    return keypoints_by_row, list(dict.fromkeys(notes))
+
+
 def _read_keypoints(table: ParsedTable, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:
     """Return the keypoint of each row that has usable coordinates."""
-    position_by_row = _read_positions(table, min_likelihood, notes)
+    position_by_row = read_positions(table, min_likelihood, notes)
     frame_column = table.column("frame")
     frame_texts = {row: frame_column.texts[row] for row in position_by_row if row in frame_column.texts}
     frame_by_row = read_frame_numbers(replace(frame_column, texts=frame_texts))
@@ -157,7 +167,10 @@ def _collect_points(
 
 
 def _check_pixel_units(path: Path, points: Sequence[tuple[int, Point]], notes: list[Note]) -> None:
-    """Reject (row, position) pairs that look normalised to the range 0 to 1. Only warn if fewer than half do."""
+    """Check that the (row, position) pairs are in pixels, and not normalised to the range 0 to 1.
+
+    It is an error if at least half of them look normalised, or if no coordinate exceeds 1. Fewer cause a warning.
+    """
     if not points:
         return
     normalised_rows = [row for row, position in points if is_fraction(position)]
@@ -172,92 +185,6 @@ def _check_pixel_units(path: Path, points: Sequence[tuple[int, Point]], notes: l
         )
     if normalised_rows:
         notes.append("Some points lie inside the first pixel: they must be pixels, not fractions of width and height.")
-
-
-def _read_positions(table: ParsedTable, min_likelihood: float, notes: list[Note]) -> dict[int, Point]:
-    """Return (x, y) by row, without points that are hidden, outside, placeholders or below ``min_likelihood``."""
-    x_by_row = table.column("x").numbers("px")
-    y_by_row = table.column("y").numbers("px")
-    if x_by_row.keys() != y_by_row.keys():
-        notes.append("Points with only one of x and y are excluded.")
-    visibilities, likelihoods = _read_visibilities_and_likelihoods(table, notes)
-    outside_flags = _read_flags(table, "outside", notes)
-    if min_likelihood and x_by_row and not likelihoods:
-        notes.append(
-            "The setting dataset.min_likelihood has no effect on a table of points without a column likelihood."
-        )
-
-    positions = {}
-    for row, x in x_by_row.items():
-        is_hidden = visibilities.get(row, 1) <= 0
-        if row not in y_by_row or is_hidden or outside_flags.get(row):
-            continue
-        y = y_by_row[row]
-        if _is_placeholder(x, y, is_flagged_visible=row in visibilities):
-            notes.append(f"Points at {x:g},{y:g} are treated as missing, and are excluded.")
-        elif min_likelihood and likelihoods.get(row, math.inf) < min_likelihood:
-            notes.append(f"Points with a likelihood below {min_likelihood:g} are excluded (dataset.min_likelihood).")
-        else:
-            positions[row] = x, y
-    if not min_likelihood:
-        notes += _describe_low_likelihoods(table, likelihoods, positions)
-    notes[:] = dict.fromkeys(notes)  # keep each warning once, however many rows caused it
-    return positions
-
-
-def _describe_low_likelihoods(
-    table: ParsedTable, likelihoods: Mapping[int, float], used_rows: Collection[int]
-) -> list[str]:
-    """Return a warning if any point is used although its likelihood is below one half, or 50 percent."""
-    are_percentages = max(likelihoods.values(), default=0) > 50
-    low_likelihood = 50 if are_percentages else 0.5
-    if not any(likelihoods[row] < low_likelihood for row in used_rows if row in likelihoods):
-        return []
-    header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
-    warning = (
-        f"Points with a low likelihood (column {header}) are used like all others: to exclude them, add "
-        f"dataset.min_likelihood={low_likelihood:g}."
-    )
-    return [warning]
-
-
-def _is_placeholder(x: float, y: float, *, is_flagged_visible: bool) -> bool:
-    """Return whether a position is what tools write for a missing point, such as 0,0 or -1,-1."""
-    if x != y:
-        return False
-    if x == 0:
-        return not is_flagged_visible  # a visible point may really lie in the corner
-    return x < 0 and x.is_integer()
-
-
-def _read_visibilities_and_likelihoods(
-    table: ParsedTable, notes: list[Note]
-) -> tuple[dict[int, float], dict[int, float]]:
-    """Return the visibility and the likelihood of each row that has one."""
-    visibilities = _read_flags(table, "visibility", notes)
-    likelihoods = _read_flags(table, "likelihood", notes)
-    is_header_v = table.found.get("visibility", "").lower() == "v"
-    if is_header_v and not set(visibilities.values()) <= _COCO_VISIBILITY_FLAGS:
-        visibilities = {}  # this v is something else, such as a velocity
-    if not likelihoods and any(0 < value < 1 for value in visibilities.values()):
-        likelihoods = visibilities  # MediaPipe's visibility is a probability
-    return visibilities, likelihoods
-
-
-def _read_flags(table: ParsedTable, column_name: str, notes: list[Note]) -> dict[int, float]:
-    """Read a column of numbers, or of words such as true (1) and false (0). Other words only cause a warning."""
-    column = table.column(column_name)
-    values = {}
-    for row, text in column.texts.items():
-        if text.lower() in _FLAG_BY_WORD:
-            values[row] = _FLAG_BY_WORD[text.lower()]
-        elif (number := parse_number_cell(text)) is not None:
-            values[row] = number.value
-        else:
-            notes.append(
-                f"The column {column.name} has cells that are no number, true or false: their points are used."
-            )
-    return values
 
 
 def _read_image_size(table: ParsedTable) -> tuple[float, float] | None:
