@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.experiments.presentation import merge_row_phrases
 from medvid.formatting import counted, joined
 from medvid.reports.result_tables import describe_cases

@@ -19,7 +19,7 @@ import numpy as np
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Difference
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.formatting import format_with_interval, metric_name
 from medvid.reports.render.plots import ACCENT, INK, Axes, open_paper_figure, wrap
 from medvid.reports.result_tables import describe_cases

@@ -15,8 +15,8 @@ import torch
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator.preparation import prepare_scoring
 from medvid.evaluation.plan import EvaluationPlan, plan_evaluation
-from medvid.experiments.compare.compare import ComparisonRow
 from medvid.experiments.compare.external_test import ExternalTestData
+from medvid.experiments.compare.results import ComparisonRow
 from medvid.prediction.drawing import Bytes
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.prompts import Prompts

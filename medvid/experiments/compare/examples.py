@@ -19,9 +19,9 @@ import numpy as np
 import torch
 
 from medvid.evaluation.analysis.case_results import build_common_metrics
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.example_overlays import render_examples
 from medvid.experiments.compare.external_test import ExternalTestData
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.formatting import metric_name, number
 from medvid.prediction.colours import name_foreground_classes, palette
 from medvid.prediction.drawing import Bytes

@@ -25,7 +25,7 @@ from accelerate import Accelerator
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.benchmarking import CostSettings
 from medvid.experiments.compare.checks import check_metrics_unchanged
-from medvid.experiments.compare.compare import ComparisonResults, compare
+from medvid.experiments.compare.compare import compare
 from medvid.experiments.compare.cross_validation import check_same_design, cross_validate_rows
 from medvid.experiments.compare.external_test import FOLDER, ExternalTestData, read_evaluations
 from medvid.experiments.compare.figures import write_figures
@@ -33,6 +33,7 @@ from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.measure_cost import measure_cost
 from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.rescoring import Rescoring
+from medvid.experiments.compare.results import ComparisonResults
 from medvid.experiments.compare.row_planning import plan_training_rows
 from medvid.experiments.compare.rows import (
     build_training_rows,

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import torch
 
-from medvid.experiments.compare.compare import ComparisonResults
 from medvid.experiments.compare.difference_figure import draw_differences
 from medvid.experiments.compare.examples import draw_examples
 from medvid.experiments.compare.external_test import ExternalTestData
 from medvid.experiments.compare.prediction_figure import draw_predictions
+from medvid.experiments.compare.results import ComparisonResults
 from medvid.reports.render.draw import data_uri
 from medvid.system.file_names import make_safe_names
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from medvid.evaluation.results import MetricValue
-from medvid.experiments.compare.compare import ComparisonResults
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.result_files import list_csv_lines, serialise_comparison
+from medvid.experiments.compare.results import ComparisonResults
 from medvid.experiments.compare.tables import list_tables, tabulate_headline
 from medvid.experiments.presentation import log_table, log_warnings, merge_row_phrases, plot_intervals
 from medvid.formatting import counted, metric_name

@@ -15,7 +15,7 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.reports.render.plots import Plot, collect_plots, open_paper_figure, wrap
 from medvid.reports.result_tables import describe_cases
 from medvid_core.errors import DataError

@@ -6,21 +6,18 @@ holds its scores by case id.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.case_results import Metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import list_withheld_warnings
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import counted, metric_name, number
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_omitted
 from medvid_core.remarks import Remark, make_remarks
-
-if TYPE_CHECKING:
-    from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 
 
 def list_remarks(

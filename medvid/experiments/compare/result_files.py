@@ -9,13 +9,13 @@ from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import ResultRow, read_baselines
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.cost_tables import (
     ESTIMATED_COLUMNS,
     MEASURED_COLUMNS,
     VIDEO_COLUMNS,
 )
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.experiments.presentation import describe_data
 from medvid.reports.result_tables import (
     flatten_values,

@@ -18,7 +18,6 @@ from collections.abc import Callable
 from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
 from medvid.evaluation.results import get_metric_name
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.cost_tables import (
     VIDEO_COLUMNS,
     drop_empty_columns,
@@ -27,6 +26,7 @@ from medvid.experiments.compare.cost_tables import (
 )
 from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.result_files import describe_training
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.experiments.presentation import merge_row_phrases
 from medvid.formatting import UNDEFINED, format_with_interval, metric_name, number
 from medvid.reports.render.tables import TextTable

@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow, compare
+from medvid.experiments.compare.compare import compare
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
+from medvid.experiments.compare.results import ComparisonResults, ComparisonRow
 from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
 from medvid.formatting import counted, number
 from medvid.reports.render.tables import TextTable, as_markdown
