@@ -1,12 +1,24 @@
 """Choose the frame size, the patch size, the batch size and the number of windows that fit the budget.
 
-Larger frames keep more detail, but leave time for fewer training steps. `fit_frame_size` builds a `Schedule` for each
-size that the candidate allows, and takes the largest that still leaves *ample* steps (see `AMPLE_STEPS_FACTOR`). It
-accepts fewer steps if that size would blur the masks or merge two landmarks. Candidates for fine detail work the other
-way round: they get the frame size that the masks need, and their patches shrink until the steps are ample.
+Larger frames keep more detail, but leave time for fewer training steps. `fit_frame_size` weighs the two:
 
-The *Dice ceiling* of a size is the Dice that the true masks keep when they are downscaled to the network's output and
-upscaled again; see `medvid.planning.detail`.
+- Usually it takes the largest frames that leave ample steps, and goes beyond them only if they would blur the masks or
+  merge two landmarks (`_fit_resized_frames`).
+- A candidate for fine detail gets the frame size that the masks need, and then the largest patches that leave ample
+  steps (`_fit_detailed_frames`).
+
+Terms:
+
+    candidate       a network with its training recipe; ``sides`` and ``patches`` list the sizes that it can take
+    schedule        a candidate at one frame, patch and batch size, with the estimated time and memory of its run
+    draft           a schedule whose sizes are still to be chosen
+    fixed           the settings, by key, that the plan must not change, such as the user's
+    steps           ``least_steps``: the fewest that a candidate needs; ``affordable_steps``: those that fit the time
+                    budget; ``useful_steps``: more would not improve the model; *ample*: see `AMPLE_STEPS_FACTOR`
+    windows         the clips that are read of one training video
+    Dice ceiling    the Dice that the true masks keep when downscaled to the network's output and upscaled again
+
+A *size* is (height, width) in pixels; ``data.size`` is that of the videos, and ``schedule.size`` the network's input.
 """
 
 import math
@@ -77,10 +89,15 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         draft: a schedule that is complete except for ``size`` and ``max_windows``.
         multiple: height and width must be multiples of this.
     """
+    if is_for_detail(draft.candidate):
+        return _fit_detailed_frames(draft, multiple)
+    return _fit_resized_frames(draft, multiple)
+
+
+def _fit_resized_frames(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+    """Choose among the frame sizes that the candidate lists, without enlarging the videos much."""
     data = draft.data
     candidate = draft.candidate
-    if is_for_detail(candidate):
-        return _fit_patches(draft, multiple)
     max_pixels = _MAX_UPSCALING * math.prod(data.size)
     sides = [side for side in candidate.sides if side**2 <= max_pixels] or candidate.sides[:1]
     schedules = _list_sized_schedules(draft, sides, multiple)
@@ -90,7 +107,8 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
     best = _find_largest_with_ample_steps(schedules)
     larger = schedules[schedules.index(best) + 1 :]
-    if enlarged := _enlarge_for_detail(best, larger):
+    enlarged = _enlarge_for_detail(best, larger)
+    if enlarged:
         schedule, reason = enlarged
         return schedule, f"{size_phrase}, {reason}"
     is_limited_by_videos = len(sides) < len(candidate.sides)
@@ -102,24 +120,26 @@ def _format_size(size: tuple[int, int]) -> str:
     return f"{height} x {width}"
 
 
+def _count_ample_steps(schedule: Schedule) -> int:
+    return AMPLE_STEPS_FACTOR * schedule.candidate.least_steps
+
+
 def _list_sized_schedules(draft: Schedule, sides: Sequence[int], multiple: int) -> list[Schedule]:
     """Return a schedule for each of the rising ``sides``, or only the one for a fixed ``clip.size``."""
     if "clip.size" in draft.fixed:
         sizes = [draft.size]
     else:
         sizes = [choose_frame_shape(draft.data, draft.candidate, side, multiple) for side in sides]
-    schedules = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
+    schedules = [_use_patches_if_suitable(replace(draft, size=size), multiple) for size in sizes]
     return [_limit_windows(_fit_batch(schedule)) for schedule in schedules]
 
 
 def _find_largest_with_ample_steps(schedules: Sequence[Schedule]) -> Schedule:
     """Return the last of the schedules, in rising frame size, that leaves ample steps; or else the first."""
     smallest = schedules[0]
-    enough_steps = min(
-        AMPLE_STEPS_FACTOR * smallest.candidate.least_steps,
-        smallest.useful_steps,
-        _MIN_STEPS_FRACTION * smallest.affordable_steps,
-    )
+    ample_steps = min(_count_ample_steps(smallest), smallest.useful_steps)
+    # If even the smallest frames get fewer than that, a fraction of their steps is enough.
+    enough_steps = min(ample_steps, _MIN_STEPS_FRACTION * smallest.affordable_steps)
     ample = [schedule for schedule in schedules if schedule.is_affordable and schedule.affordable_steps >= enough_steps]
     # Covering the whole video matters more than resolution, so a size must not cost any training windows.
     ample = [schedule for schedule in ample if schedule.training_windows == smallest.training_windows]
@@ -155,13 +175,15 @@ def _explain_size_limit(best: Schedule, schedules: Sequence[Schedule], is_limite
 
 def _fit_batch(schedule: Schedule) -> Schedule:
     """Adjust a GPU's batch size by its timings: smaller if that gains needed steps, larger if the GPU is idle."""
+    has_gpu_timings = bool(schedule.overhead_s)  # the part of a step's time that does not grow with the batch
     fixed_keys = {*schedule.fixed, *schedule.candidate.settings}
-    if not schedule.overhead_s or fixed_keys & {"train.batch_size", "train.epochs", "train.max_steps"}:
+    has_fixed_batch_or_length = bool(fixed_keys & {"train.batch_size", "train.epochs", "train.max_steps"})
+    if not has_gpu_timings or has_fixed_batch_or_length:
         return schedule
-    smaller = _scale_batch(schedule, 0.5, _gains_needed_steps)
-    if smaller is not schedule:
-        return smaller
-    return _scale_batch(schedule, 2.0, _fills_device)
+    halved = _scale_batch(schedule, factor=0.5, is_better=_gains_needed_steps)
+    if halved is not schedule:
+        return halved
+    return _scale_batch(schedule, factor=2.0, is_better=_fills_device)
 
 
 def _scale_batch(schedule: Schedule, factor: float, is_better: Callable[[Schedule, Schedule], bool]) -> Schedule:
@@ -176,7 +198,7 @@ def _scale_batch(schedule: Schedule, factor: float, is_better: Callable[[Schedul
 
 def _gains_needed_steps(smaller: Schedule, current: Schedule) -> bool:
     """Whether training lacks steps, and the smaller batch makes each step clearly faster."""
-    ample_steps = min(AMPLE_STEPS_FACTOR * current.candidate.least_steps, current.useful_steps)
+    ample_steps = min(_count_ample_steps(current), current.useful_steps)
     lacks_steps = current.affordable_steps < ample_steps
     return lacks_steps and current.step_s >= _MIN_STEP_SPEEDUP * smaller.step_s
 
@@ -186,17 +208,18 @@ def _fills_device(larger: Schedule, current: Schedule) -> bool:
 
     This applies only to long runs. Other runs end after a fixed number of epochs, so it would halve their steps.
     """
-    has_ample_steps = larger.affordable_steps >= AMPLE_STEPS_FACTOR * larger.candidate.least_steps
-    is_cheap = larger.step_s <= _MAX_STEP_SLOWDOWN * current.step_s and larger.accumulate == current.accumulate
+    has_ample_steps = larger.affordable_steps >= _count_ample_steps(larger)
+    keeps_gradient_accumulation = larger.accumulate == current.accumulate
+    is_cheap = larger.step_s <= _MAX_STEP_SLOWDOWN * current.step_s and keeps_gradient_accumulation
     return current.suits_long_runs and larger.epoch_steps > 1 and has_ample_steps and is_cheap
 
 
-def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
+def _use_patches_if_suitable(draft: Schedule, multiple: int) -> Schedule:
     """Train on patches if the candidate and the settings allow it, and most pixels of the frames would be wasted."""
     if not _allows_patches(draft) or not _suits_patches(draft.data):
         return draft
-    step = math.lcm(16, multiple)
-    patch = tuple(step * round(PATCH_SIDE_FRACTION * side / step) for side in draft.size)
+    side_multiple = math.lcm(16, multiple)
+    patch = tuple(side_multiple * round(PATCH_SIDE_FRACTION * side / side_multiple) for side in draft.size)
     return replace(draft, patch=patch) if min(patch) >= _MIN_PATCH_SIDE else draft
 
 
@@ -209,8 +232,9 @@ def _allows_patches(draft: Schedule) -> bool:
 
 def _suits_patches(data: DatasetStatistics) -> bool:
     """Whether there are few patients, with small structures in large images whose position does not matter."""
-    has_sides = data.has_sided_masks or has_laterality(data.outputs)
-    if has_sides or data.shows_sectors or data.has_other_streams or list_non_mask_outputs(data.outputs):
+    tells_left_from_right = data.has_sided_masks or has_laterality(data.outputs)
+    position_matters = tells_left_from_right or data.shows_sectors  # the fan of an ultrasound image
+    if position_matters or data.has_other_streams or list_non_mask_outputs(data.outputs):
         return False
     has_small_structures = data.detail is not None and data.detail.extent <= SMALL_EXTENT
     return has_small_structures and math.prod(data.size) >= LARGE_VIDEO_SIDE**2 and data.patients < FEW_PATIENTS
@@ -222,7 +246,7 @@ def _separates_points(schedule: Schedule) -> bool:
     return scale * schedule.data.point_gap >= MIN_POINT_GAP * schedule.candidate.output_stride
 
 
-def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+def _fit_detailed_frames(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Choose the smallest frames that keep the masks' detail, and the largest patches that leave ample steps."""
     best = _choose_size_for_detail(draft, multiple)
     if draft.candidate.patches and "clip.patch" not in draft.fixed:
@@ -233,13 +257,13 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
 def _choose_size_for_detail(draft: Schedule, multiple: int) -> Schedule:
     """Return the schedule with the smallest frames that keep the masks' detail, or else with the largest."""
-    data = draft.data
-    step = math.lcm(16, multiple)
+    side_multiple = math.lcm(16, multiple)
 
     def round_side(side: float) -> int:
-        return step * max(1, round(side / step))
+        return side_multiple * max(1, round(side / side_multiple))
 
-    sizes = [(round_side(scale * data.size[0]), round_side(scale * data.size[1])) for scale in SCALES]
+    video_height, video_width = draft.data.size
+    sizes = [(round_side(scale * video_height), round_side(scale * video_width)) for scale in SCALES]
     sizes = [size for size in sizes if draft.frames * math.prod(size) <= MAX_CLIP_PIXELS] or sizes[:1]
     schedules = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
     return next(filter(_keeps_detail, schedules), schedules[-1])
@@ -247,7 +271,8 @@ def _choose_size_for_detail(draft: Schedule, multiple: int) -> Schedule:
 
 def _keeps_detail(schedule: Schedule) -> bool:
     """Whether the smallest class covers enough pixels at this frame size, and the Dice ceiling is high."""
-    class_pixels = (schedule.data.smallest_class_area or 1.0) * math.prod(schedule.size)
+    class_fraction = schedule.data.smallest_class_area or 1.0  # of a frame; if it is unknown, it sets no limit
+    class_pixels = class_fraction * math.prod(schedule.size)
     return class_pixels >= MIN_CLASS_AREA and schedule.dice_ceiling >= AMPLE_DICE_CEILING
 
 
@@ -257,13 +282,14 @@ def _choose_patch(draft: Schedule) -> Schedule:
     patches = [(min(side, height), min(side, width)) for side in draft.candidate.patches]
     schedules = [_fit_batch(replace(draft, patch=patch)) for patch in patches]
     schedules = [schedule for schedule in schedules if schedule.has_context] or schedules[-1:]
-    ample_steps = AMPLE_STEPS_FACTOR * draft.candidate.least_steps
+    ample_steps = _count_ample_steps(draft)
     ample = [schedule for schedule in schedules if schedule.affordable_steps >= ample_steps]
     return ample[-1] if ample else schedules[0]
 
 
 def _limit_windows(schedule: Schedule) -> Schedule:
     """Limit the windows of videos with one label, unless the user has set their number."""
-    if schedule.data.level != "clip" or schedule.fixed.keys() & {"clip.windows", "train.max_windows"}:
+    has_one_label_per_video = schedule.data.level == "clip"
+    if not has_one_label_per_video or schedule.fixed.keys() & {"clip.windows", "train.max_windows"}:
         return schedule
     return schedule.limit_windows()

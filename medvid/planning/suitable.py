@@ -1,17 +1,17 @@
 """Select the candidates of a model that suit the data, and the weights and settings that the user has chosen.
 
-A model lists several *candidates*: networks with their training recipes, in the order of its author's preference. Some
-start from pretrained weights, which they name, and which the model's card describes. `list_suitable` narrows that list
-in a few steps, without regard to time or memory; `options` then fits the remaining ones to the budget.
+A model lists several *candidates*: networks with their training recipes, in the order of its author's preference. A
+candidate may name pretrained ``weights`` to start from. `list_suitable` narrows that list without regard to time or
+memory; the module ``options`` then fits the remaining candidates to the budget.
 
-The user's choices always win. Most of this module finds the candidate whose recipe goes best with them:
+The user's choices always win, so the task is to find the candidates whose recipe goes best with them. The `PlanRequest`
+holds these choices:
 
-    the user gives                 the candidates that remain                          see
-    a whole trained model          those that build the same network                   match_candidates
-    other pretrained weights       those whose own weights are the most similar        find_with_similar_weights
-    random weights                 those that are meant to be trained from scratch     _prefer_from_scratch
-    ``model.…`` settings           those that accept them and contradict them least    _keep_closest
-    another size of the backbone   pretrained ones, with the weights of that size      keep_with_usable_weights
+    request.user_settings      the settings that the user gave, such as ``{"model.width": 64}``
+    request.draft              the whole configuration before planning
+    request.draft.weights      the weights that the user named, if any: a backbone's, or a whole trained model's
+    request.draft.method       the published method that the user wants to reproduce, if any
+    request.chooses_weights    whether the user left the choice of weights to the plan
 """
 
 import math
@@ -43,30 +43,51 @@ _DEFAULT_CANDIDATE = Candidate(summary="the model's own recipe", refine="medvid.
 def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool = False) -> Sequence[Candidate]:
     """Return the candidates for the data's tasks that are compatible with the user's weights and architecture.
 
-    Candidates that need a GPU are included only with ``for_gpu``. Most filters are skipped if they would leave nothing.
+    Candidates that need a GPU are included only with ``for_gpu``, or if the user gives a whole trained model. Most
+    filters are skipped if they would leave nothing.
     """
     if request.draft.method:
         return list_method_candidates(request)
     trained_settings = _get_trained_settings(request)
+    has_trained_model = bool(trained_settings)
+
     candidates = _list_for_tasks(request, data)
-    allows_gpu_candidates = for_gpu or bool(trained_settings)
-    if not allows_gpu_candidates:
+    if not for_gpu and not has_trained_model:
         candidates = [candidate for candidate in candidates if not _needs_gpu(candidate)] or candidates
-    candidates = _apply_model_rules(request, data, candidates, is_trained=bool(trained_settings))
+    candidates = _apply_model_rules(request, data, candidates, is_trained=has_trained_model)
+    if has_trained_model:
+        return _keep_same_network(request, candidates, trained_settings)
 
-    user_weights = request.draft.weights
-    user_settings = request.user_settings
-    if user_weights is not None and trained_settings:  # a complete trained model determines the network
-        network_settings = {key: user_settings.get(key, value) for key, value in trained_settings.items()}
-        candidates = _keep_trainable(candidates, user_settings)
-        return match_candidates(request.draft.model, candidates, network_settings, user_weights.name)
-
-    candidates = _keep_closest(request, candidates)
+    candidates = _keep_closest_to_settings(request, candidates)
     candidates = _keep_for_video_length(candidates, data)
-    candidates = _keep_trainable(candidates, user_settings)
+    candidates = _keep_trainable(candidates, request.user_settings)
+    return _keep_for_weights(request, data, candidates)
+
+
+def _keep_same_network(
+    request: PlanRequest, candidates: list[Candidate], trained_settings: Settings
+) -> Sequence[Candidate]:
+    """Keep the candidates that build the network of the user's trained model, with the user's changes to it."""
+    trained_model = request.draft.weights
+    assert trained_model is not None
+    network_settings = {key: request.user_settings.get(key, value) for key, value in trained_settings.items()}
+    candidates = _keep_trainable(candidates, request.user_settings)
+    return match_candidates(request.draft.model, candidates, network_settings, trained_model.name)
+
+
+def _keep_for_weights(
+    request: PlanRequest, data: DatasetStatistics, candidates: list[Candidate]
+) -> Sequence[Candidate]:
+    """Keep the candidates that go with the initial weights.
+
+    1. The user names pretrained weights: the candidates whose own are the most similar, or else as in 2.
+    2. The user asks for random weights: the candidates that are meant to be trained from scratch.
+    3. The plan chooses: the candidates whose weights are usable, in the size of the backbone that the user has set.
+    """
+    user_weights = request.draft.weights
     if user_weights is not None:
         return find_with_similar_weights(request, candidates, user_weights) or _prefer_from_scratch(candidates)
-    if not request.chooses_weights:  # the user has asked for random weights
+    if not request.chooses_weights:
         return _prefer_from_scratch(candidates)
     return keep_with_usable_weights(request, data, candidates)
 
@@ -79,10 +100,15 @@ def _list_for_tasks(request: PlanRequest, data: DatasetStatistics) -> list[Candi
     candidates = [candidate for candidate in all_candidates if not candidate.tasks or tasks <= set(candidate.tasks)]
     if not candidates:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
-    return [
-        resolve(candidate.refine)(candidate, request.draft, data.outputs) if candidate.refine else candidate
-        for candidate in candidates
-    ]
+    return [_fill_in_costs(request, data, candidate) for candidate in candidates]
+
+
+def _fill_in_costs(request: PlanRequest, data: DatasetStatistics, candidate: Candidate) -> Candidate:
+    """Complete a candidate whose costs are known only once it is built. Its ``refine`` names the function for that."""
+    if not candidate.refine:
+        return candidate
+    refined: Candidate = resolve(candidate.refine)(candidate, request.draft, data.outputs)
+    return refined
 
 
 def _needs_gpu(candidate: Candidate) -> bool:
@@ -92,7 +118,10 @@ def _needs_gpu(candidate: Candidate) -> bool:
 def _apply_model_rules(
     request: PlanRequest, data: DatasetStatistics, candidates: list[Candidate], is_trained: bool
 ) -> list[Candidate]:
-    """Filter the candidates with the functions that they name in `SpecialCandidate.select`."""
+    """Apply the filters of the model's author. A candidate may name one in ``select``, as ``"module:function"``.
+
+    Each filter is called once, with all remaining candidates and a `Demand`, which describes the data and the request.
+    """
     demand = Demand(
         data=data,
         segments=classify_segments(data, request.user_settings),
@@ -115,10 +144,11 @@ def _keep_trainable(candidates: list[Candidate], user_settings: Settings) -> lis
     return with_steps if with_steps and "train.epochs" in user_settings else candidates
 
 
-def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
+def _keep_closest_to_settings(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
     """Drop the candidates that do not accept the user's ``model.…`` settings, or that fit them worse than a rival.
 
-    For example, the user turns a layer off. Of two rivals, one with that layer and one without, the second remains.
+    *Rivals* can replace each other; see `_are_rivals`. For example, the user turns a layer off. Of two rivals, one with
+    that layer and one without, the second remains.
     """
     model_settings = {
         key: value for key, value in request.user_settings.items() if key.startswith("model.") and key != "model.name"
@@ -164,8 +194,13 @@ def _are_rivals(candidate: Candidate, other: Candidate) -> bool:
 
 def _keep_for_video_length(candidates: list[Candidate], data: DatasetStatistics) -> list[Candidate]:
     """Keep the candidates whose clips span a whole video if the videos are long, and the others if they are not."""
-    has_long_videos = rules.has_long_videos(data)
-    return [candidate for candidate in candidates if math.isinf(candidate.span_s) == has_long_videos] or candidates
+    if rules.has_long_videos(data):
+        return [candidate for candidate in candidates if _spans_whole_video(candidate)] or candidates
+    return [candidate for candidate in candidates if not _spans_whole_video(candidate)] or candidates
+
+
+def _spans_whole_video(candidate: Candidate) -> bool:
+    return math.isinf(candidate.span_s)
 
 
 def _prefer_from_scratch(candidates: list[Candidate]) -> list[Candidate]:
@@ -173,18 +208,23 @@ def _prefer_from_scratch(candidates: list[Candidate]) -> list[Candidate]:
 
 
 def list_method_candidates(request: PlanRequest) -> list[Candidate]:
-    """Return the ``network`` and ``short`` candidates of the requested published method; empty without one."""
+    """Return the two candidates of the requested published method, full and shortened; empty without a method."""
     method = request.draft.method
-    return [_adapt_method_weights(request, candidate) for candidate in (method.network, method.short)] if method else []
+    if not method:
+        return []
+    return [_adapt_method_weights(request, candidate) for candidate in (method.network, method.short)]
 
 
 def _adapt_method_weights(request: PlanRequest, candidate: Candidate) -> Candidate:
     """Give a method's candidate the weights of the user's network variant, or random ones if there are none."""
     if not candidate.weights:
         return candidate
-    if variant := switch_variant(request, candidate):
-        return variant
-    return replace(candidate, weights="") if request.chooses_weights else candidate
+    with_variant_weights = switch_variant(request, candidate)
+    if with_variant_weights:
+        return with_variant_weights
+    if request.chooses_weights:
+        return replace(candidate, weights="")
+    return candidate
 
 
 def find_given_backbone(request: PlanRequest) -> Settings:
@@ -207,7 +247,8 @@ def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Setting
         return {}
     has_user_weights = request.draft.weights is not None
     merged = {**candidate.settings, **weights_settings, **request.user_settings, "weights": has_user_weights}
-    return {**get_implied_settings(request.draft.model, merged), **weights_settings}
+    implied_settings = get_implied_settings(request.draft.model, merged)  # the defaults that the model derives
+    return {**implied_settings, **weights_settings}
 
 
 def _get_settings_of_other_weights(request: PlanRequest, candidate: Candidate) -> Settings:
@@ -220,11 +261,15 @@ def _get_settings_of_other_weights(request: PlanRequest, candidate: Candidate) -
 
 
 def _get_trained_settings(request: PlanRequest) -> Settings:
-    """Return the ``model.…`` settings of the user's weights if these are a whole trained model; otherwise none."""
+    """Return the ``model.…`` settings of the user's weights if these are a whole trained model; otherwise none.
+
+    Weights count as a whole model if they come with a value for every setting of the network.
+    """
+    model = request.draft.model
+    # A whole model may lack these. For example, the weights may be those of the model that this one extends.
+    optional_names = ("scan_backend", *model.added_settings)
+    keys = [f"model.{field.name}" for field in fields(resolve(model.config)) if field.name not in optional_names]
     user_weights = request.draft.weights
-    config = resolve(request.draft.model.config)
-    optional = ("scan_backend", *request.draft.model.added_settings)  # the weights may be those of a base model
-    keys = [f"model.{field.name}" for field in fields(config) if field.name not in optional]
-    if user_weights and user_weights.settings.keys() >= set(keys):
+    if user_weights and all(key in user_weights.settings for key in keys):
         return {key: user_weights.settings[key] for key in keys}
     return {}

@@ -6,9 +6,12 @@ limit comes from leave-one-patient-out distances, so that it is wide for varied 
 another modality, organ or screen layout. It does not detect another disease, and seldom another view. The finest detail
 of any image in the stored summary is the mean brightness of 4 × 4 tiles.
 
-For training, `summarise_training_images` fits this summary, which the model file stores as ``ModelInfo.pictures``. At
-inference, `find_ood_aspects` returns the aspects in which a video exceeds its limit. A separate check,
-`warn_of_length`, detects videos that are far longer than the training videos.
+- In training, `summarise_training_images` fits this *summary* (`OodStatistics`), stored as ``ModelInfo.pictures``.
+- At inference, `find_ood_aspects` returns the aspects in which a video exceeds its limit.
+- Separately, `summarise_length` and `warn_of_length` detect videos that are far longer than the training videos.
+
+The clip settings ``fan_crop`` and ``black_out`` say how a model sees frames: whether they are cropped to the ultrasound
+sector, and whether the regions to hide are blacked out. The statistics are computed from the same view.
 """
 
 from collections import Counter
@@ -23,7 +26,7 @@ from scipy import special
 from medvid.media.fan import find_crop
 from medvid.media.subsampling import subsample_videos
 from medvid.system.helper_threads import measure_readable
-from medvid_core.arrays import Array, Floats
+from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images, split_into_chunks
@@ -36,7 +39,13 @@ _NUM_VIDEOS_FOR_FRAMES = 24
 """The number of training videos from which single frames are summarised."""
 
 _NUM_SPREAD_FRAMES = 6
-"""The number of evenly spaced frames per video, and the largest number of frames that are added for rare classes."""
+"""The number of evenly spaced frames that are taken from each of these videos."""
+
+_MAX_RARE_CLASSES = 6
+"""One more frame is taken for each of this many of a video's rarest classes."""
+
+_MIN_VIDEOS_PER_STRATUM = 3
+"""This many videos of each combination of view and class are sampled before all others."""
 
 MAX_SUMMARY_VIDEOS = 128
 """The largest number of training videos that are read for a summary."""
@@ -60,6 +69,7 @@ GROSS_COLOUR_DISTANCE = 6.0
 """A distance in colour that is always out of distribution, such as that of a red image from grey ones."""
 
 Statistics = Mapping[str, Floats]
+"""The statistics of a video or a frame, by aspect: colour [3], brightness [6], layout [16] and texture [8]."""
 
 
 def make_thumbnail(frame: Array) -> Array:
@@ -71,21 +81,36 @@ def compute_image_statistics(frames: Iterable[Array]) -> dict[str, Floats]:
     """Return the statistics of some frames of a video, each uint8 [H,W,3], by aspect."""
     rgb = np.stack([make_thumbnail(frame) for frame in frames]) / 255
     grey = rgb @ [0.299, 0.587, 0.114]  # luma, as in ITU-R BT.601
-    red_green = rgb[..., 0] - rgb[..., 1]  # the two opponent colour channels
-    yellow_blue = rgb[..., :2].mean(-1) - rgb[..., 2]
-
-    # Texture is the mean absolute gradient at each level of an image pyramid. Layout is its last level, 4 × 4.
-    level = (grey - grey.mean()) / (grey.std() + 0.02)
-    texture = []
-    for side in (32, 16, 8, 4):
-        texture += [np.abs(np.diff(level, axis=axis)).mean() for axis in (1, 2)]
-        level = level.reshape(-1, side, 2, side, 2).mean((2, 4))
+    layout, texture = _measure_layout_and_texture(grey)
     return {
-        "colour": np.array([red_green.mean(), yellow_blue.mean(), np.hypot(red_green, yellow_blue).mean()]),
+        "colour": _measure_colour(rgb),
         "brightness": np.sqrt(np.quantile(grey, [0.1, 0.3, 0.5, 0.7, 0.9, 0.99])),
-        "layout": level.mean(0).ravel(),
-        "texture": np.log(np.array(texture) + 0.02),
+        "layout": layout,
+        "texture": texture,
     }
+
+
+def _measure_colour(rgb: Floats) -> Floats:
+    """Return the means of the two opponent colour channels and of the chroma, for thumbnails [T,64,64,3]."""
+    red_green = rgb[..., 0] - rgb[..., 1]
+    yellow_blue = rgb[..., :2].mean(-1) - rgb[..., 2]
+    chroma = np.hypot(red_green, yellow_blue)
+    return np.array([red_green.mean(), yellow_blue.mean(), chroma.mean()])
+
+
+def _measure_layout_and_texture(grey: Floats) -> tuple[Floats, Floats]:
+    """Return the layout [16] and the texture [8] of grey thumbnails [T,64,64], from a pyramid of standardised images.
+
+    The texture is the log of the mean absolute gradient, vertical and horizontal, at the sides 64, 32, 16 and 8. The
+    layout is the mean image at the side 4.
+    """
+    floor = 0.02  # keeps the division and the logarithm finite for flat images
+    level = (grey - grey.mean()) / (grey.std() + floor)
+    gradients = []
+    for next_side in (32, 16, 8, 4):
+        gradients += [np.abs(np.diff(level, axis=axis)).mean() for axis in (1, 2)]
+        level = level.reshape(-1, next_side, 2, next_side, 2).mean((2, 4))  # 2 × 2 average pooling
+    return level.mean(0).ravel(), np.log(np.array(gradients) + floor)
 
 
 def compute_video_statistics(video: Case, fan_crop: str = "none", black_out: bool = True) -> dict[str, Floats]:
@@ -103,7 +128,8 @@ def _read_frames(video: Case, frame_indices: set[int], fan_crop: str, black_out:
     source = video.streams["video"] if black_out else replace(video.streams["video"], as_recorded=True)
     chunks = split_into_chunks(source, sorted(frame_indices))
     frames = (frame for chunk in chunks for frame in read_images(source, chunk))
-    if box := find_crop(video, ClipConfig(fan_crop=fan_crop)):
+    box = find_crop(video, ClipConfig(fan_crop=fan_crop))
+    if box:
         frames = (box.cut_image(frame) for frame in frames)
     return frames
 
@@ -116,15 +142,17 @@ def summarise_training_images(info: ModelInfo, videos: Sequence[Case]) -> OodSta
     )
     if not videos_with_statistics:
         return OodStatistics()
-    summary = fit_summary(
-        [values for _, values in videos_with_statistics], [video.group_id for video, _ in videos_with_statistics]
-    )
+    video_statistics = [statistics for _, statistics in videos_with_statistics]
+    patients = [video.group_id for video, _ in videos_with_statistics]
+    summary = fit_summary(video_statistics, patients)
     return replace(summary, frames=_summarise_frames(info, videos[:_NUM_VIDEOS_FOR_FRAMES]))
 
 
 def _summarise_frames(info: ModelInfo, videos: Sequence[Case]) -> OodStatistics | None:
     """Summarise single frames of every class, since one phase may look very different from a whole video's mean."""
-    if not any(task.belongs_to == "frame" and not task.located for task in map(task_of, info.outputs)):
+    # A ``located`` task predicts points.
+    labels_frames = any(task.belongs_to == "frame" and not task.located for task in map(task_of, info.outputs))
+    if not labels_frames:
         return None
     frame_statistics = []
     patients = []
@@ -141,50 +169,65 @@ def _choose_frames(video: Case) -> set[int]:
     chosen = {int(video.frames * (index + 0.5) / _NUM_SPREAD_FRAMES) for index in range(_NUM_SPREAD_FRAMES)}
     for labels in map(np.asarray, video.frame_targets.values()):
         classes, counts = np.unique(labels[~np.isnan(labels)], return_counts=True)
-        for class_index in counts.argsort(kind="stable")[:_NUM_SPREAD_FRAMES]:
-            frames_of_class = np.nonzero(labels == classes[class_index])[0]
-            chosen.add(int(frames_of_class[counts[class_index] // 2]))
+        rarest_first = classes[counts.argsort(kind="stable")]
+        for rare_class in rarest_first[:_MAX_RARE_CLASSES]:
+            frames_of_class = np.nonzero(labels == rare_class)[0]
+            chosen.add(int(frames_of_class[len(frames_of_class) // 2]))
     return chosen
 
 
 def _sample_videos(info: ModelInfo, videos: Sequence[Case]) -> list[Case]:
-    """Sample videos: first three of each view and class, so that rare ones count; then round-robin over patients."""
-    outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
+    """Sample up to `MAX_SUMMARY_VIDEOS` videos. A *stratum* is a combination of view and video-level classes.
+
+    The videos are shuffled, and then sorted by these priorities:
+
+    1. The first few videos of each stratum come before all others, so that rare strata count.
+    2. Every patient's first video comes before any patient's second, and so on.
+    """
+    video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
+    shuffled_indices = np.random.default_rng(0).permutation(len(videos))[: 100 * MAX_SUMMARY_VIDEOS]
     stratum_counts = Counter[tuple[str, ...]]()
     patient_counts = Counter[str]()
-    ranked: list[tuple[bool, int, int, Case]] = []
-    for index in np.random.default_rng(0).permutation(len(videos))[: 100 * MAX_SUMMARY_VIDEOS]:
+    sort_keys = {}
+    for index in shuffled_indices:
         video = videos[index]
-        stratum = (video.view, *(task_of(output).stratum(video, output) for output in outputs))
-        # The sort key: whether its stratum has three videos already, how many its patient has, and the random order.
-        ranked.append((stratum_counts[stratum] >= 3, patient_counts[video.group_id], len(ranked), video))
+        stratum = (video.view, *(task_of(output).stratum(video, output) for output in video_outputs))
+        is_stratum_covered = stratum_counts[stratum] >= _MIN_VIDEOS_PER_STRATUM
+        sort_keys[index] = (is_stratum_covered, patient_counts[video.group_id])
         stratum_counts[stratum] += 1
         patient_counts[video.group_id] += 1
-    return [video for *_, video in sorted(ranked)[:MAX_SUMMARY_VIDEOS]]
+    sorted_indices = sorted(shuffled_indices, key=lambda index: sort_keys[index])
+    return [videos[index] for index in sorted_indices[:MAX_SUMMARY_VIDEOS]]
 
 
 def fit_summary(video_statistics: Sequence[Statistics], patients: Sequence[str]) -> OodStatistics:
     """Fit the distribution of each aspect to the statistics of at least one video, given the patient of each."""
     patient_ids = np.array(patients)
     patient_masks = [patient_ids == patient for patient in dict.fromkeys(patients)]
-    has_enough_patients = len(patient_masks) >= MIN_PATIENTS
-    aspects = list(NEGLIGIBLE_DIFFERENCE) if has_enough_patients else ["colour"]
-    summary = {}
+    aspects = list(NEGLIGIBLE_DIFFERENCE) if len(patient_masks) >= MIN_PATIENTS else ["colour"]
+    distributions = {}
     for aspect in aspects:
         values = np.array([statistics[aspect] for statistics in video_statistics])
-        negligible = NEGLIGIBLE_DIFFERENCE[aspect]
-        limit = GROSS_COLOUR_DISTANCE
-        if has_enough_patients:
-            held_out_distances = [
-                _compute_distances(values[mask], *_fit_whitening(values[~mask], negligible)) for mask in patient_masks
-            ]
-            limit = _estimate_limit(held_out_distances)
-        mean, whitening = _fit_whitening(values, negligible)
-        if aspect == "colour":
-            limit = min(limit, GROSS_COLOUR_DISTANCE)
-        rows = tuple(map(tuple, whitening.round(3).tolist()))
-        summary[aspect] = FeatureDistribution(tuple(mean.round(3).tolist()), rows, round(limit, 2))
-    return OodStatistics(summary)
+        limit = _choose_limit(aspect, values, patient_masks)
+        mean, whitening = _fit_whitening(values, NEGLIGIBLE_DIFFERENCE[aspect])
+        distributions[aspect] = FeatureDistribution(
+            mean=tuple(mean.round(3).tolist()),
+            whitening=tuple(map(tuple, whitening.round(3).tolist())),
+            limit=round(limit, 2),
+        )
+    return OodStatistics(distributions)
+
+
+def _choose_limit(aspect: str, values: Floats, patient_masks: Sequence[Bools]) -> float:
+    """Return the distance limit of an aspect, given its values [N,D] and a mask [N] of each patient's videos."""
+    if len(patient_masks) < MIN_PATIENTS:
+        return GROSS_COLOUR_DISTANCE
+    held_out_distances = []
+    for is_held_out in patient_masks:
+        mean, whitening = _fit_whitening(values[~is_held_out], NEGLIGIBLE_DIFFERENCE[aspect])
+        held_out_distances.append(_compute_distances(values[is_held_out], mean, whitening))
+    limit = _estimate_limit(held_out_distances)
+    return min(limit, GROSS_COLOUR_DISTANCE) if aspect == "colour" else limit
 
 
 def _fit_whitening(values: Floats, min_deviation: float) -> tuple[Floats, Floats]:
@@ -208,8 +251,12 @@ def _compute_distances(values: Floats, mean: Floats, whitening: Floats) -> Float
 def _estimate_limit(distances: Sequence[Floats]) -> float:
     """Return the distance that a new patient's video will rarely exceed, given those of each held-out patient.
 
-    It is Student's prediction bound for their logarithms. It also lies at least 25 % above the second largest patient's
-    distance, so that a minority, such as colour Doppler among grey clips, gives no warning.
+    It is the largest of:
+
+    1. Student's one-sided prediction bound for log(1 + distance) and n patients: mean + t · SD · √(1 + 1/n).
+    2. 1.25 times the second largest of the patients' maximum distances, so that a minority, such as colour Doppler
+       among grey clips, gives no warning.
+    3. `MIN_DISTANCE_LIMIT`.
     """
     num_patients = len(distances)
     log_distances = np.log1p(np.concatenate(distances))
@@ -256,12 +303,17 @@ def find_ood_aspects(info: ModelInfo, video: Case) -> list[str]:
 
 
 def summarise_length(info: ModelInfo, videos: Sequence[Case]) -> dict[str, float]:
-    """Return `OodStatistics.longest`, the 99th percentile of lengths, rounded so that it identifies no recording."""
+    """Return the 99th percentile of the videos' lengths, such as ``{"frames": 250.0, "seconds": 5.1}``.
+
+    It is rounded to two digits, so that it identifies no recording. It is empty unless the model predicts a number for
+    a whole video. The result is stored as `OodStatistics.longest`.
+    """
     lengths = [_measure_length(video) for video in videos if not video.history]
     if not lengths or not any(task.numeric and task.belongs_to == "clip" for task in map(task_of, info.outputs)):
         return {}
-    units = [unit for unit in lengths[0] if all(unit in length for length in lengths)]
-    return {unit: float(f"{np.quantile([length[unit] for length in lengths], 0.99):.2g}") for unit in units}
+    shared_units = [unit for unit in lengths[0] if all(unit in length for length in lengths)]
+    percentiles = {unit: np.quantile([length[unit] for length in lengths], 0.99) for unit in shared_units}
+    return {unit: float(f"{percentile:.2g}") for unit, percentile in percentiles.items()}
 
 
 def warn_of_length(info: ModelInfo, video: Case) -> Iterator[str]:

@@ -1,12 +1,18 @@
 """The caption panel of an overlay video: lines of text, and curves or class bands over time, drawn with Pillow.
 
-A `Track` holds one output's value for every frame. It is drawn in one of three ways:
+A `Track` holds one output's predicted and true value for every frame. It is drawn in one of three ways:
 
-    measured, with a curve   a quantity: the predicted and the true curve
-    only a curve             an anomaly score: its curve, above a band of the truly abnormal frames
-    bands                    classes: a band in the colours of the predicted ones, above a band of the true ones
+    kind        marked by                      drawn as
+    quantity    a ``curve`` and ``measured``   the predicted and the true curve, on one scale
+    score       only a ``curve``               the anomaly score's curve, above a band of the truly abnormal frames
+    classes     ``bands``                      a band in the colours of the predicted classes, above one of the true
 
-The ground truth appears only where it is known.
+The ground truth appears only where it is known. From top to bottom, a panel looks like this::
+
+    lines of text
+    Phase:  ■ incision  ■ suture       the legend of a track
+    pred.   ████████▒▒▒▒▒|▒▒▒▒▒        the track, with labels in the *gutter* on the left,
+    true    ██████▒▒▒▒▒▒▒|▒▒▒▒▒        and a cursor at the current frame
 """
 
 import itertools
@@ -25,6 +31,11 @@ from medvid_core.tasks import Track
 _MARGIN = 6
 _GUTTER = 46  # the space for labels to the left of curves and bands
 _SWATCH_WIDTH = 14  # of a colour swatch in a legend, with the space after it
+_SWATCH_SIDE = 9
+_SWATCH_OFFSET = 3  # from the top of its line
+_LEGEND_SPACING = 10  # between the entries of a legend
+_GUTTER_PADDING = 5  # between a label and its curve or band
+_RANGE_LABEL_INSET = 4  # from the top or bottom of a curve to the middle of the label of that end of its range
 _LINE_HEIGHT = 18
 _CURVE_HEIGHT = 40
 _BAND_HEIGHT = 13
@@ -41,14 +52,17 @@ Colour = tuple[int, int, int]
 
 def choose_track_colours(track: Track) -> Sequence[Colour]:
     """Return the colour of each class; for a curve, those of its line and of truly abnormal frames."""
-    rows = palette(max(3, len(track.classes) + 1))[1:]
-    return track.colours or [(int(red), int(green), int(blue)) for red, green, blue in rows]
+    if track.colours:
+        return track.colours
+    num_colours = max(2, len(track.classes))
+    without_background = palette(1 + num_colours)[1:]
+    return [(int(red), int(green), int(blue)) for red, green, blue in without_background]
 
 
 def make_legend(track: Track) -> list[tuple[Colour | None, str]]:
     """Return the entries of a track's legend, each a colour (None for the title) and a text."""
     colours = choose_track_colours(track)
-    if track.colours:
+    if track.colours:  # a curve in a custom colour, which its title explains
         return [(colours[0], track.title)]
     if track.measured:
         true = [(colours[1], "true")] if track.known else []
@@ -98,31 +112,26 @@ class Captions:
         self.width = width
         self.tracks = tracks
         self.scale = scale
-        self.track_extents: list[tuple[int, int]] = []  # the top and bottom of each track
-        size = self._scale(_TEXT_SIZE)
-        rows = [row for line in text_lines for row in wrap_text(line, width - 2 * self._scale(_MARGIN), size)]
-        legends = [make_legend(track) for track in tracks]
-        # The canvas has the largest height that may be needed, and is cropped at the end.
-        max_lines = len(rows) + sum(map(len, legends))
-        max_track_height = self._scale(_CURVE_HEIGHT) + self._scale(_BAND_HEIGHT) + 3 * self._scale(_GAP)
-        canvas = Image.new("RGB", (width, (1 + max_lines) * self._scale(_LINE_HEIGHT) + len(tracks) * max_track_height))
-        self.pen = ImageDraw.Draw(canvas)
-        top = self._scale(_MARGIN)
-        for row in rows:
-            self.pen.text((self._scale(_MARGIN), top), row, fill=_TEXT_COLOUR, font=font(size))
-            top += self._scale(_LINE_HEIGHT)
-        for track, legend in zip(tracks, legends, strict=True):
-            top = self._draw_legend(legend, top)
+        self._track_extents: list[tuple[int, int]] = []  # the top and bottom of each track, for the cursor
+
+        margin = self._scale(_MARGIN)
+        rows = [row for line in text_lines for row in wrap_text(line, width - 2 * margin, self._scale(_TEXT_SIZE))]
+        canvas = self._create_tall_canvas(len(rows))
+        self._pen = ImageDraw.Draw(canvas)
+        # Each drawing method takes the y at which it begins, and returns the y at which it ends.
+        top = self._draw_text(rows, top=margin)
+        for track in tracks:
+            top = self._draw_legend(make_legend(track), top)
             bottom = self._draw_track(track, top)
-            self.track_extents.append((top, bottom))
+            self._track_extents.append((top, bottom))
             top = bottom + 2 * self._scale(_GAP)
-        self.image = canvas.crop((0, 0, width, top + self._scale(_MARGIN)))
+        self.image = canvas.crop((0, 0, width, top + margin))
 
     def render_at(self, frame: int) -> Image.Image:
         """Return the panel with a cursor at a frame."""
         image = self.image.copy()
         pen = ImageDraw.Draw(image)
-        for track, (top, bottom) in zip(self.tracks, self.track_extents, strict=True):
+        for track, (top, bottom) in zip(self.tracks, self._track_extents, strict=True):
             x = self._compute_x(frame + 0.5, len(track.truth))
             pen.line((x, top - 1, x, bottom + 1), fill=_CURSOR_COLOUR)
         return image
@@ -134,6 +143,23 @@ class Captions:
         """Return the x coordinate of a position among ``num_frames`` frames."""
         left = self._scale(_GUTTER)
         return left + (self.width - left - self._scale(_MARGIN)) * position / max(1, num_frames)
+
+    def _compute_track_edges(self) -> tuple[float, float]:
+        """Return the x coordinates of the left and the right end of all tracks."""
+        return self._compute_x(0, num_frames=1), self._compute_x(1, num_frames=1)
+
+    def _create_tall_canvas(self, num_text_rows: int) -> Image.Image:
+        """Return a black image that is high enough even if every legend entry takes a line of its own."""
+        max_lines = 1 + num_text_rows + sum(len(make_legend(track)) for track in self.tracks)
+        max_track_height = self._scale(_CURVE_HEIGHT) + self._scale(_BAND_HEIGHT) + 3 * self._scale(_GAP)
+        height = max_lines * self._scale(_LINE_HEIGHT) + len(self.tracks) * max_track_height
+        return Image.new("RGB", (self.width, height))
+
+    def _draw_text(self, rows: Sequence[str], top: int) -> int:
+        for row in rows:
+            self._pen.text((self._scale(_MARGIN), top), row, fill=_TEXT_COLOUR, font=font(self._scale(_TEXT_SIZE)))
+            top += self._scale(_LINE_HEIGHT)
+        return top
 
     def _draw_legend(self, legend: Sequence[tuple[Colour | None, str]], top: int) -> int:
         """Draw the entries side by side, in as many rows as needed; return the top of the next element."""
@@ -148,39 +174,41 @@ class Captions:
                 left = margin
                 top += self._scale(_LINE_HEIGHT)
             if colour is not None:
-                edge = self._scale(_SWATCH_WIDTH - 5)
-                self.pen.rectangle((left, top + self._scale(3), left + edge, top + self._scale(3) + edge), fill=colour)
-            self.pen.text((left + swatch_width, top), label, fill=_TEXT_COLOUR, font=font(size))
-            left += entry_width + self._scale(10)
+                side = self._scale(_SWATCH_SIDE)
+                swatch_top = top + self._scale(_SWATCH_OFFSET)
+                self._pen.rectangle((left, swatch_top, left + side, swatch_top + side), fill=colour)
+            self._pen.text((left + swatch_width, top), label, fill=_TEXT_COLOUR, font=font(size))
+            left += entry_width + self._scale(_LEGEND_SPACING)
         return top + self._scale(_LINE_HEIGHT)
 
     def _draw_track(self, track: Track, top: int) -> int:
         """Draw the prediction and, below it, the ground truth; return where that ends."""
         colours = choose_track_colours(track)
-        if track.measured and track.curve is not None:
-            # The true curve is drawn first, so that the predicted one lies on top.
-            true_colour_first = colours[:2][::-1]
-            return self._draw_curves((track.truth, track.curve), true_colour_first, top)
-        if track.curve is not None:
-            bottom = self._draw_curves((track.curve,), colours, top)
-            # normal frames are left blank
-            truth = np.where(track.truth > 0, 1.0, math.nan)
-        else:
+        if track.curve is None:  # classes
             assert track.bands is not None
             bottom = self._draw_bands(track.bands, colours, top, "pred.")
-            truth = track.truth
-        return self._draw_bands(truth, colours, bottom + self._scale(_GAP), "true") if track.known else bottom
+            true_classes = track.truth
+        elif track.measured:  # a quantity. The true curve is drawn first, so that the predicted one lies on top.
+            true_colour_first = list(reversed(colours[:2]))
+            return self._draw_curves((track.truth, track.curve), true_colour_first, top)
+        else:  # a score
+            bottom = self._draw_curves((track.curve,), colours, top)
+            true_classes = np.where(track.truth > 0, 1.0, math.nan)  # normal frames are left blank
+        if not track.known:
+            return bottom
+        return self._draw_bands(true_classes, colours, bottom + self._scale(_GAP), "true")
 
     def _draw_bands(self, classes: Floats, colours: Sequence[Colour], top: int, label: str) -> int:
-        """Draw the class of every frame [T], NaN blank, inside a faint frame."""
+        """Draw the class of every frame [T], NaN blank, inside a faint outline."""
         bottom = top + self._scale(_BAND_HEIGHT)
         self._draw_gutter_label(label, (top + bottom) / 2)
-        self.pen.rectangle((self._compute_x(0, 1), top, self._compute_x(1, 1), bottom), outline=_FAINT_COLOUR)
+        track_left, track_right = self._compute_track_edges()
+        self._pen.rectangle((track_left, top, track_right, bottom), outline=_FAINT_COLOUR)
         for frame, class_index in enumerate(classes):
             if not math.isnan(class_index):
                 left = self._compute_x(frame, len(classes))
                 right = self._compute_x(frame + 1, len(classes))
-                self.pen.rectangle((left, top, right, bottom), fill=colours[int(class_index)])
+                self._pen.rectangle((left, top, right, bottom), fill=colours[int(class_index)])
         return bottom
 
     def _draw_curves(self, curves: Sequence[Floats], colours: Sequence[Colour], top: int) -> int:
@@ -192,17 +220,19 @@ class Captions:
         if len(defined):
             low = float(defined.min())
             high = float(defined.max())
-            self._draw_gutter_label(f"{high:.3g}", top + self._scale(4))
-            self._draw_gutter_label(f"{low:.3g}", bottom - self._scale(4))
-        self.pen.line((self._compute_x(0, 1), bottom, self._compute_x(1, 1), bottom), fill=_FAINT_COLOUR)
-        y_scale = (bottom - top - 2) / (high - low or 1.0)
+            self._draw_gutter_label(f"{high:.3g}", top + self._scale(_RANGE_LABEL_INSET))
+            self._draw_gutter_label(f"{low:.3g}", bottom - self._scale(_RANGE_LABEL_INSET))
+        track_left, track_right = self._compute_track_edges()
+        self._pen.line((track_left, bottom, track_right, bottom), fill=_FAINT_COLOUR)
+
+        # The curves keep one pixel away from the top and the bottom.
+        y_of_low = bottom - 1
+        pixels_per_unit = (bottom - top - 2) / (high - low or 1.0)
         for curve, colour in zip(curves, colours, strict=False):
-            points = [
-                (self._compute_x(frame + 0.5, len(curve)), bottom - 1 - (value - low) * y_scale)
-                if math.isfinite(value)
-                else None
-                for frame, value in enumerate(curve)
-            ]
+            points: list[tuple[float, float] | None] = []
+            for frame, value in enumerate(curve):
+                x = self._compute_x(frame + 0.5, len(curve))
+                points.append((x, y_of_low - (value - low) * pixels_per_unit) if math.isfinite(value) else None)
             self._draw_polyline(points, colour)
         return bottom
 
@@ -210,11 +240,11 @@ class Captions:
         """Connect points (x, y), with a gap at each None. The only point of a one-frame video becomes a dot."""
         for start, end in itertools.pairwise(points):
             if start and end:
-                self.pen.line((*start, *end), fill=colour, width=self._scale(2))
+                self._pen.line((*start, *end), fill=colour, width=self._scale(2))
         if len(points) == 1 and points[0]:
-            self.pen.circle(points[0], self._scale(2), fill=colour)
+            self._pen.circle(points[0], self._scale(2), fill=colour)
 
     def _draw_gutter_label(self, text: str, middle: float) -> None:
         """Write a text into the gutter, right-aligned and vertically centred on ``middle``."""
-        position = (self._scale(_GUTTER - 5), middle)
-        self.pen.text(position, text, fill=_TEXT_COLOUR, font=font(self._scale(_SMALL_SIZE)), anchor="rm")
+        position = (self._scale(_GUTTER - _GUTTER_PADDING), middle)
+        self._pen.text(position, text, fill=_TEXT_COLOUR, font=font(self._scale(_SMALL_SIZE)), anchor="rm")
