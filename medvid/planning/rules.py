@@ -1,6 +1,7 @@
 """Planning rules that depend only on the data and the candidate, and not on the machine or the time budget.
 
-Each rule is a pure function of the `DatasetStatistics`, and most also return the reason that the plan prints:
+A *candidate* is a network with its training recipe. Each rule is a pure function of the `DatasetStatistics`. Most
+return a ``Choice(topic, reason, settings)``: the plan prints the reason, and applies the settings, if there are any.
 
     choose_validation                            whether there is a validation split, and how large it is
     choose_frame_shape                           the height and width of a frame
@@ -12,6 +13,7 @@ a ``pixel`` (masks and landmarks), a ``frame``, or a ``clip`` (the whole video).
 """
 
 import math
+from collections.abc import Sequence
 
 from medvid.evaluation.findings import has_findings
 from medvid.formatting import counted
@@ -64,7 +66,7 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
         calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
         shrinks: whether regression outputs are shrunk towards a baseline, for which a few patients help too.
     """
-    num_patients = round(data.val_fraction * data.patients)
+    num_patients = round(data.val_fraction * data.patients)  # in the validation split, before any change
     patients_phrase = f"about {counted(num_patients, 'validation patient')}"
     if data.is_val_predefined or is_required:
         fraction_phrase = f"{100 * data.val_fraction:.0f} % of the data" if data.val_fraction else "none"
@@ -85,18 +87,22 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
             f"choosing a checkpoint would need {MIN_VALIDATION_PATIENTS} validation patients"
         )
         return Choice("validation", reason, {"split.val": 0.0})
+    reduced_split = _limit_validation_patients(data, num_patients)
+    return reduced_split or Choice("validation", f"{patients_phrase} are used to select the checkpoint")
 
-    # There are enough patients. Those beyond what is useful go to training.
+
+def _limit_validation_patients(data: DatasetStatistics, num_patients: int) -> Choice | None:
+    """Move the validation patients beyond a useful number to training; None if no such limit applies."""
     if data.has_lesions:
-        num_patients = min(num_patients, _MAX_LESION_VALIDATION_PATIENTS)
-        reason = f"about {num_patients} patients are used to select the checkpoint and the lesion threshold"
-        fraction = min(data.val_fraction, round(num_patients / data.patients, 4))
+        num_kept = min(num_patients, _MAX_LESION_VALIDATION_PATIENTS)
+        reason = f"about {num_kept} patients are used to select the checkpoint and the lesion threshold"
+        fraction = min(data.val_fraction, round(num_kept / data.patients, 4))
         return Choice("validation", reason, {"split.val": fraction})
     if data.level == "pixel" and num_patients > MAX_PIXEL_VALIDATION_PATIENTS:
-        num_patients = MAX_PIXEL_VALIDATION_PATIENTS
-        reason = f"about {num_patients} patients are used to select the checkpoint, which is enough with pixel labels"
-        return Choice("validation", reason, {"split.val": round(num_patients / data.patients, 4)})
-    return Choice("validation", f"{patients_phrase} are used to select the checkpoint")
+        num_kept = MAX_PIXEL_VALIDATION_PATIENTS
+        reason = f"about {num_kept} patients are used to select the checkpoint, which is enough with pixel labels"
+        return Choice("validation", reason, {"split.val": round(num_kept / data.patients, 4)})
+    return None
 
 
 def is_for_detail(candidate: Candidate) -> bool:
@@ -126,13 +132,20 @@ def has_numbers(data: DatasetStatistics) -> bool:
 
 
 def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
-    """Return height and width with about ``side`` squared pixels, in the proportions of the videos."""
+    """Return height and width with about ``side`` squared pixels, in the proportions of the videos.
+
+    Both are multiples of 16 and of ``multiple``. A candidate with a single frame size, and preprocessed videos, get a
+    square instead.
+    """
     if len(candidate.sides) == 1 or data.is_preprocessed:
         return side, side
-    step = math.lcm(16, multiple)
-    stretch = math.sqrt(min(_MAX_ASPECT_RATIO, max(1 / _MAX_ASPECT_RATIO, data.aspect)))
-    height = step * max(1, round(side / stretch / step))
-    width = step * max(1, round(side * stretch / step))
+    side_multiple = math.lcm(16, multiple)
+    aspect = min(_MAX_ASPECT_RATIO, max(1 / _MAX_ASPECT_RATIO, data.aspect))
+    # From width / height = aspect and width · height = side².
+    exact_height = side / math.sqrt(aspect)
+    exact_width = side * math.sqrt(aspect)
+    height = side_multiple * max(1, round(exact_height / side_multiple))
+    width = side_multiple * max(1, round(exact_width / side_multiple))
     return height, width
 
 
@@ -141,7 +154,8 @@ def exploit_stillness(data: DatasetStatistics, candidate: Candidate) -> Choice |
     if not candidate.if_still or data.detail is None:
         return None
     setting_names = ", ".join(candidate.if_still)
-    if (stillness := data.detail.stillness) is None:
+    stillness = data.detail.stillness
+    if stillness is None:
         return Choice(
             "stillness", f"{setting_names} stays off: no video has two masks that could show whether structures move"
         )
@@ -172,13 +186,18 @@ def choose_class_weights(data: DatasetStatistics) -> Choice | None:
     examples = f"{min_count:,} to {max_count:,} {'videos' if data.level == 'clip' else 'frames'} in each class"
     if max_count < MIN_IMBALANCE_RATIO * min_count:
         return Choice("classes", f"equal weights: {examples}")
-    inverse = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in data.class_counts]
-    # Normalise the weights, so that their mean over all examples is 1 and the scale of the loss stays the same.
-    total_weight = sum(weight * count for weight, count in zip(inverse, data.class_counts, strict=True))
-    mean_weight = total_weight / sum(data.class_counts)
-    weights = tuple(round(weight / mean_weight, 2) for weight in inverse)
+    weights = _compute_inverse_frequency_weights(data.class_counts)
     weights_text = ", ".join(f"{weight:g}" for weight in weights[:_MAX_SHOWN_WEIGHTS])
     if len(weights) > _MAX_SHOWN_WEIGHTS:
         weights_text += ", …"
     reason = f"weights {weights_text}, to balance the classes in the loss: {examples}"
     return Choice("classes", reason, {"loss.class_weights": weights})
+
+
+def _compute_inverse_frequency_weights(class_counts: Sequence[int]) -> tuple[float, ...]:
+    """Return class weights whose mean over all examples is 1, so that the scale of the loss stays the same."""
+    max_count = max(class_counts)
+    weights = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in class_counts]
+    total_weight = sum(weight * count for weight, count in zip(weights, class_counts, strict=True))
+    mean_weight = total_weight / sum(class_counts)
+    return tuple(round(weight / mean_weight, 2) for weight in weights)

@@ -4,6 +4,8 @@ A *check* is the result for one measurement: the number of ``patients``, the mea
 half the width of the bias's 95 % confidence interval. For example, ``{"patients": 30, "bias": -7.0, "margin": 3.0}``
 says that an ejection fraction was 4 to 10 points too low. That gives a warning, but the value is still reported.
 
+Measurements have names such as ``ejection_fraction_percent``, ``area/lv``, or ``biplane/edv_ml`` (from two views).
+
 `collect_agreement` runs when a model is loaded. It reads the result tables of the model's runs and evaluations, and
 selects one check per measurement. Each prediction then uses these checks:
 
@@ -18,6 +20,7 @@ The module ``agreement_pairs`` reads the true and predicted values, and decides 
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -97,7 +100,7 @@ def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str
 
 
 def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -> Agreement:
-    """Return for each measurement its latest check that has enough patients or finds a bias, or else its largest.
+    """Return one check per measurement, from the model file, its runs and its evaluations; see `_select_checks`.
 
     Args:
         model: its file may contain checks.
@@ -113,23 +116,28 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
 def _read_evaluations(model: nn.Module, home: Path) -> list[Agreement]:
     """Return the checks from each evaluation of exactly this model in a folder, the oldest first."""
     info = get_model_info(model)
+    get_weights_hash = cache(partial(hash_weights, model))  # computed only if needed, since it reads all weights
     dated_agreements = []
-    model_hash = ""  # computed only if needed, since it reads all weights
-    # Evaluations are subfolders of ``home``. One in ``stated`` compares with values that the data set reports.
-    summaries = (*home.glob(f"*/{StoredRun.SUMMARY}"), *home.glob(f"*/stated/{StoredRun.SUMMARY}"))
-    for summary in summaries:
-        folder = StoredRun(summary.parent)
-        agreement = measure_agreement([folder])
+    for evaluation in _list_evaluations(home):
+        agreement = measure_agreement([evaluation])
         if not agreement:
             continue
+        record = evaluation.record
         has_normalisation = bool(info.form)  # the statistics that test-time normalisation needs
-        if has_normalisation and folder.record.get("adapt") is False:
+        turned_off_normalisation = has_normalisation and record.get("adapt") is False
+        if turned_off_normalisation:
             continue
-        model_hash = model_hash or hash_weights(model)
-        has_same_weights = folder.record.get("weights_hash") == model_hash
-        if has_same_weights and folder.record.get("blend", info.blend) == info.blend:
-            dated_agreements.append((str(folder.record.get("finished")), agreement))
+        has_same_weights = record.get("weights_hash") == get_weights_hash()
+        has_same_blending = record.get("blend", info.blend) == info.blend
+        if has_same_weights and has_same_blending:
+            dated_agreements.append((str(record.get("finished")), agreement))
     return [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
+
+
+def _list_evaluations(home: Path) -> list[StoredRun]:
+    """Return the evaluations in a folder. One in ``stated`` compares with the values that the data set reports."""
+    summaries = (*home.glob(f"*/{StoredRun.SUMMARY}"), *home.glob(f"*/stated/{StoredRun.SUMMARY}"))
+    return [StoredRun(summary.parent) for summary in summaries]
 
 
 def _select_checks(agreements: Sequence[Agreement]) -> Agreement:

@@ -11,7 +11,7 @@ of any image in the stored summary is the mean brightness of 4 × 4 tiles.
 - Separately, `summarise_length` and `warn_of_length` detect videos that are far longer than the training videos.
 
 The clip settings ``fan_crop`` and ``black_out`` say how a model sees frames: whether they are cropped to the ultrasound
-sector, and whether the regions to hide are blacked out. The statistics are computed from the same view.
+sector, and whether burned-in text is blacked out. The statistics are computed from frames that are prepared likewise.
 """
 
 from collections import Counter
@@ -185,7 +185,7 @@ def _sample_videos(info: ModelInfo, videos: Sequence[Case]) -> list[Case]:
     2. Every patient's first video comes before any patient's second, and so on.
     """
     video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
-    shuffled_indices = np.random.default_rng(0).permutation(len(videos))[: 100 * MAX_SUMMARY_VIDEOS]
+    shuffled_indices = np.random.default_rng(0).permutation(len(videos))[: 100 * MAX_SUMMARY_VIDEOS].tolist()
     stratum_counts = Counter[tuple[str, ...]]()
     patient_counts = Counter[str]()
     sort_keys = {}

@@ -11,9 +11,17 @@ out in blocks, which the caller writes or scores at once; `Predictor.conclude` m
 
 The entry points for a recording are `segment_case` (masks) and `predict_case` (all other outputs). Both get their
 steps from `build_pipeline`, which has three variants: for a stream, for the masks of a recording, and for its other
-outputs. A *temporal stage* is a layer that refines per-frame masks along the video.
+outputs.
 
-For several videos, detect the model's `Capabilities` once, and pass them in place of the model.
+Terms:
+
+    windows           how a video is cut into the network's clips and read; ``windows.clip`` holds the clip settings
+    capabilities      a model with what it supports. For several videos, detect them once and pass them as the model.
+    info              the metadata from the model's file; None for a baseline
+    member            the capabilities of one network of an ensemble, or of the only network
+    temporal stage    a layer that refines per-frame masks along the video
+    temporal segment  a part of a video between two lasting changes of the image, such as a switch of the depth
+    study             a case that consists of several videos, ``case.clips``
 """
 
 import math
@@ -67,12 +75,11 @@ def build_pipeline(
         live: for a stream, the callback that reports its remarks as they arise; None for a recording.
     """
     if live:
-        steps = _list_stream_steps(capabilities, outputs, windows, video, prompts, live)
-    elif mask_output := find_mask_output(outputs):
-        steps = _list_mask_steps(capabilities, mask_output, windows, video, prompts)
-    else:
-        steps = _list_non_mask_steps(capabilities, outputs)
-    return Pipeline(steps)
+        return Pipeline(_list_stream_steps(capabilities, outputs, windows, video, prompts, report=live))
+    mask_output = find_mask_output(outputs)
+    if mask_output:
+        return Pipeline(_list_mask_steps(capabilities, mask_output, windows, video, prompts))
+    return Pipeline(_list_non_mask_steps(capabilities, outputs))
 
 
 def _list_stream_steps(
@@ -152,7 +159,7 @@ def _create_lesion_filter(
 
 def _can_estimate_quality(info: ModelInfo, windows: Windows) -> bool:
     """Return whether the model has finished training statistics, or ``clip.adapt=true`` permits default ones."""
-    statistics = info.form
+    statistics = info.form  # of the training videos' appearance
     return bool(statistics or windows.clip.adapt) and not statistics.is_unfinished
 
 
@@ -202,11 +209,7 @@ def predict_case(
             [_predict_study(member, outputs, case, windows) for member in capabilities.members]
         )
     else:
-        # There are several temporal segments only if all outputs are points per frame, which are joined along time.
-        segments = [segment.predictions for segment in _run_recording(capabilities, outputs, case, windows)]
-        values = segments[0]
-        if len(segments) > 1:
-            values = {name: torch.cat([segment[name] for segment in segments]) for name in values}
+        values = _predict_video(capabilities, outputs, case, windows)
     return correct_for_class_weights(capabilities.info, values) if capabilities.info else values
 
 
@@ -255,6 +258,16 @@ def _run_recording(
     pipeline = build_pipeline(capabilities, outputs, windows, video, prompts)
     yield from pipeline.push(RecordedVideo(video, windows))
     yield from pipeline.finish()
+
+
+def _predict_video(capabilities: Capabilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
+    """Return the predictions for one video, joined along time if its temporal segments were predicted separately."""
+    by_segment = [segment.predictions for segment in _run_recording(capabilities, outputs, video, windows)]
+    first = by_segment[0]
+    if len(by_segment) == 1:
+        return first
+    # There are several segments only if all outputs are points per frame.
+    return {name: torch.cat([values[name] for values in by_segment]) for name in first}
 
 
 def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> Values:

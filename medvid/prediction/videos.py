@@ -5,6 +5,9 @@ preprocessing of the model's training, and keeps both results in a `VideoListing
 
 A path is read in one of two ways. If a data set plugin recognises the folder layout, it lists the videos. Otherwise
 they are *loose videos*: every video that is found there is a case.
+
+A `Case` is one video, or a study of several. An `Index` is a list of cases. ``info`` is the metadata from the model's
+file, and ``settings`` are the user's overrides, such as ``["dataset=folder", "clip.size=224"]``.
 """
 
 import functools
@@ -120,17 +123,20 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
     is_chosen_by_layout = not is_generated and parse_loose_settings(settings) is not None
     if is_chosen_by_layout:
         with _examine_as_new_data(inheritance):
-            candidates = find_matching_datasets(registry(), parse_location(location))
-            if not candidates:  # try again, and accept a known layout whose annotations are missing
-                candidates = find_matching_datasets(registry(), parse_location(location), needs_labels=False)
-                if candidates:
-                    named_settings = [f"dataset={candidates[0].name}", *settings]
+            datasets = find_matching_datasets(registry(), parse_location(location))
+            if not datasets:  # try again, and accept a known layout whose annotations are missing
+                datasets = find_matching_datasets(registry(), parse_location(location), needs_labels=False)
+                if datasets:
+                    named_settings = [f"dataset={datasets[0].name}", *settings]
                     inheritance = InheritedDatasetSettings(info, data, named_settings, config_file)
-        loose_videos = _find_loose_videos_instead(candidates, path, settings)
+        loose_videos = _find_loose_videos_instead(datasets, path, settings)
         if loose_videos is not None:
             return loose_videos
+
+    # A data set lists the videos, with the settings that it inherits from the model's run.
     resolve_overrides = functools.partial(resolve_config_for_model, info, data, config_file=config_file)
-    _, index = inheritance.read(resolve_overrides, functools.partial(list_videos, notes_unread_files=True))
+    list_with_notes = functools.partial(list_videos, notes_unread_files=True)
+    _, index = inheritance.read(resolve_overrides, list_with_notes)
     return index
 
 
@@ -140,12 +146,12 @@ def _examine_as_new_data(inheritance: InheritedDatasetSettings) -> AbstractConte
     return NewData.read_as(new_data if inheritance.is_elsewhere else None)
 
 
-def _find_loose_videos_instead(candidates: Sequence[DatasetSpec], path: Path, settings: Sequence[str]) -> Index | None:
+def _find_loose_videos_instead(datasets: Sequence[DatasetSpec], path: Path, settings: Sequence[str]) -> Index | None:
     """Return all videos at a path, or None if one of the data sets that recognise its layout should list them."""
-    if not candidates:
+    if not datasets:
         return find_loose_videos(path, settings)
     # Some layouts are only annotation files beside loose videos. Prediction needs no annotations, so it takes them all.
-    if path.is_dir() and all(spec.sidecars for spec in candidates):
+    if path.is_dir() and all(spec.sidecars for spec in datasets):
         with suppress(DataError):  # the data set may still find videos
             loose_videos = find_loose_videos(path, settings)
             if loose_videos.cases:

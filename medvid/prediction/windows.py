@@ -8,14 +8,20 @@ There are two ways to read a video. With 8 frames, windows of 4 frames and a str
 - `Windows.batches` yields batches of windows, which may overlap: 0-3, 2-5 and 4-7 with an overlap of 2.
 - `Windows.steps` yields one window at a time without overlap, 0-3 and 4-7, for a network that carries a state.
 
-Both yield *chunks*: pairs of the windows' start frames and their samples. A chunk passes through these steps:
+Both yield *chunks*: pairs of the windows' start frames and their samples. A *sample* is the dictionary of one window's
+tensors, and a *case* is a video. A chunk is made in three stages:
 
     ``_plan_…_reads``    yields a *read*: a function without arguments that loads one chunk
     ``_prefetch``        calls the reads, in a background thread that runs ahead of the network
     `Windows.upload`     moves the samples to the device and normalises them; until then they are *compact* (uint8)
 
-From the base class come ``clip`` (the settings of a window: frames, stride and size), ``clips`` (the `ClipPlan` that
-loads one), ``starts`` (the start frames of all windows), ``read``, ``batch_size`` and ``device``.
+These members are inherited:
+
+    clip                the settings of a window: ``frames``, ``stride``, ``size``, ``overlap`` and ``blend``
+    clips               the `ClipPlan`: these settings (``config``), with all that is needed to load a window
+    starts(frames)      the start frames of all windows of a video
+    read(case, start)   loads the sample of one window
+    batch_size, device  of the network
 """
 
 import itertools
@@ -83,9 +89,10 @@ class Windows(SlidingWindows):
         safe, because a feature that is missing from the cache is computed by running the network.
         """
         clip_plan = self.clips
-        preprocessors = [getattr(step, "run", step) for step in clip_plan.steps]
-        functions = filter(None, [clip_plan.framing, *preprocessors])
-        return clip_plan.features is None and all(map(thread_safe, functions))
+        if clip_plan.features is not None:
+            return False
+        preprocessors = [getattr(step, "run", step) for step in clip_plan.steps]  # a step may wrap its function
+        return all(thread_safe(function) for function in [clip_plan.framing, *preprocessors] if function)
 
     def group_starts(self, frames: int) -> list[list[int]]:
         """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
@@ -128,7 +135,8 @@ class Windows(SlidingWindows):
             case = self.adaptation.apply(case)
         chunks: Iterable[Chunk]
         if self.is_thread_safe and has_safe_readers(case):
-            chunks = read_ahead(case, (self, plan_reads.__name__), plan_reads)
+            read_key = (self, plan_reads.__name__)  # a prefetched chunk is used only if it was read in the same way
+            chunks = read_ahead(case, read_key, plan_reads)
         else:
             chunks = (read() for read in plan_reads(case))
         for starts, samples in chunks:
@@ -139,14 +147,18 @@ class Windows(SlidingWindows):
         """Yield, for each batch of windows, a function that reads it."""
         # Frames are resized on several cores only if the network runs on a GPU. Otherwise it needs those cores itself.
         on_gpu = self.device.type == "cuda"
-        reader = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
-        frame_cache = _FrameCache(case, reader.clips)
+        windows = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
+        frame_cache = _FrameCache(case, windows.clips)  # shared by all batches, which are read in order
 
         def read(starts: list[int]) -> Chunk:
+            samples = []
             if self._benefits_from_cache(case, starts) and _can_cache_frames(self.clips):
-                groups = iterate_until_cancelled(itertools.batched(starts, self._windows_per_read, strict=False))
-                return starts, [sample for group in groups for sample in frame_cache.read_windows(group)]
-            return starts, [reader.read(case, start, compact=True) for start in iterate_until_cancelled(starts)]
+                groups = itertools.batched(starts, self._windows_per_read, strict=False)
+                for group in iterate_until_cancelled(groups):
+                    samples += frame_cache.read_windows(group)
+            else:
+                samples = [windows.read(case, start, compact=True) for start in iterate_until_cancelled(starts)]
+            return starts, samples
 
         for starts in self.group_starts(case.frames):
             yield partial(read, starts)
@@ -169,19 +181,23 @@ class Windows(SlidingWindows):
         fit_one_read = frames_per_read <= _MAX_FRAMES_PER_READ and has_frame_readers(case)
         return share_frames or fit_one_read
 
-    def _plan_sorted_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        """Return the reads of `_plan_step_reads`, sorted by their only argument, the start frame."""
-        return iter(sorted(self._plan_step_reads(case), key=lambda read: read.args))
-
-    def _plan_step_reads(self, case: Case) -> Iterator[partial[Chunk]]:
+    def _plan_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
         """Yield a function that reads one window, for all windows of the first pass, then of the second, and so on."""
+        for start in self._iterate_step_starts(case):
+            yield partial(self._read_step, case, start)
 
-        def read(start: int) -> Chunk:
-            return [start], [self.read(case, start, real_only=True, compact=True)]
+    def _plan_sorted_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        """Return the same reads as `_plan_step_reads`, in the order of their start frames."""
+        return (partial(self._read_step, case, start) for start in sorted(self._iterate_step_starts(case)))
 
-        for pass_index in range(min(self.clip.stride, case.frames)):
-            for start in range(pass_index, case.frames, self.clip.stride * self.clip.frames):
-                yield partial(read, start)
+    def _iterate_step_starts(self, case: Case) -> Iterator[int]:
+        """Yield the start frames pass by pass: 0, 8, 1, 9 for 16 frames, windows of 4 frames and a stride of 2."""
+        frames_between_starts = self.clip.stride * self.clip.frames
+        for first_start in range(min(self.clip.stride, case.frames)):
+            yield from range(first_start, case.frames, frames_between_starts)
+
+    def _read_step(self, case: Case, start: int) -> Chunk:
+        return [start], [self.read(case, start, real_only=True, compact=True)]
 
 
 def _can_cache_frames(clip_plan: ClipPlan) -> bool:
@@ -194,7 +210,8 @@ class _FrameCache:
     """A frame cache for overlapping or interleaved windows. Each frame is read once, as a decoder cannot go back.
 
     A frame's key is ``2 * index + is_real``, where ``is_real`` is 0 for padding. So a frame and the padding that
-    repeats it are cached separately, and the keys still sort by time.
+    repeats it are cached separately, and the keys still sort by time. For example, a window of the frames 6 and 7 that
+    is padded with frame 7 has the keys 13, 15 and 14.
 
     Attributes:
         _keys: the key of each cached frame.

@@ -5,6 +5,10 @@
                      the overlays and the HTML page, and prints the summary
     show_predicted   the files in the folder of one predicted case
 
+A `Scored` holds a model's results on the test cases: one *row* of metrics per case, and the *record*, the dictionary
+that is stored as the JSON summary of the run or evaluation. ``scored.trained`` is set at the end of training, and not
+in ``evaluate``. A case's *card* holds the numbers and text that pages show of it.
+
 The second argument of ``progress.say`` is the kind of the line, which decides whether it is shown; see `Progress.say`.
 """
 
@@ -63,11 +67,15 @@ _NUM_WORST_CASES = 5
 
 def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
     """Write a preview of the crops, for only the first few cases, since the other processes wait for this one."""
-    if run.main and not (run.has_begun and (run.directory / CROPS_TABLE).is_file()):
-        try:
-            write_crops(run.directory, cases[:MAX_SHOWN_CROPS], clip.fan_crop, Progress())
-        except Exception as error:  # a failed preview must not end the run
-            warnings.warn(f"The crops cannot be shown: {error!r}. Training goes on.", stacklevel=2)
+    if not run.main:  # of several processes, only the first writes files
+        return
+    is_already_written = run.has_begun and (run.directory / CROPS_TABLE).is_file()
+    if is_already_written:
+        return
+    try:
+        write_crops(run.directory, cases[:MAX_SHOWN_CROPS], clip.fan_crop, Progress())
+    except Exception as error:  # a failed preview must not end the run
+        warnings.warn(f"The crops cannot be shown: {error!r}. Training goes on.", stacklevel=2)
 
 
 @guard_report("medvid")
@@ -106,11 +114,12 @@ def _show_evaluation(scored: Scored, overlays: Sequence[dict[str, Any]]) -> None
     page = write_evaluation(collect_run_data(scored, overlays), breakdowns)
     videos = [video for case in scored.cases for video in case.videos]
     write_crops(scored.folder, videos, scored.scorer.clip_plan.config.fan_crop, scored.progress)
-    for lines in (
+    paragraphs = [
         format_calibration(record["probabilities"]),
         *map(format_breakdown, breakdowns),
         describe_multiple_comparisons(breakdowns),
-    ):
+    ]
+    for lines in paragraphs:
         if lines:
             scored.progress.say("\n".join(["", *lines]), "script", stdout=True)
     log_final_summary(scored, page, breakdowns)
@@ -122,15 +131,15 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     The checks cover measurement bias, shortcuts in the metadata, withheld values and the use of temporal context.
     """
     outputs = scored.scorer.outputs
-    metric = next(iter(scored.metrics))
+    metric = _get_main_metric(scored)
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = analyse_measurements(rows, outputs)
     write_measurements(scored.folder, measurements)
-    # After training, ``among`` holds the cases of all splits. An evaluation has only the scored cases.
+    # A shortcut is a metadata column that predicts the labels. An evaluation has only the scored cases to find one.
     shortcuts = find_shortcuts(scored.cases_of_all_splits or scored.cases, outputs, scored.index)
     baselines = score_column_baselines(shortcuts, scored)
-    warnings = [*list_shortcut_warnings(shortcuts), *list_withheld_warnings(rows), *measurement_warnings(measurements)]
-    frames_alone = compare_frames_alone(scored)
+    messages = [*list_shortcut_warnings(shortcuts), *list_withheld_warnings(rows), *measurement_warnings(measurements)]
+    frames_alone = compare_frames_alone(scored)  # the ablation in which the model sees single frames
 
     if frames_alone:
         scored.progress.say(f"time     {describe_frames_alone(frames_alone)}", "detail")
@@ -139,15 +148,15 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     for name, scores in baselines.items():
         if metric in scores:
             scored.progress.say(f"baseline {name}: {metric} {scores[metric]:.4f}", "detail")
-    for warning in warnings:
-        scored.progress.say(f"warning  {warning}", "once")
+    for message in messages:
+        scored.progress.say(f"warning  {message}", "once")
     if _depends_on_position(scored):  # not logged here: the console shows it above the result
-        warnings.insert(0, POSITION_WARNING)
+        messages.insert(0, POSITION_WARNING)
 
     entries: dict[str, Any] = {
         "measurements": [asdict(measurement) for measurement in measurements],
         "shortcuts": [asdict(shortcut) for shortcut in shortcuts],
-        "warnings": warnings,
+        "warnings": messages,
         "intervals": estimate_intervals(scored),
     }
     if frames_alone:
@@ -157,10 +166,14 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     return entries
 
 
+def _get_main_metric(scored: Scored) -> str:
+    return next(iter(scored.metrics))
+
+
 def _depends_on_position(scored: Scored) -> bool | None:
     """Return the result of training's check for a dependence on position. If it made none, an evaluation runs it."""
     stored_result = get_model_info(scored.model).depends_on_position
-    # The check is not run here at the end of training, nor for a model that takes prompts (``pointing``).
+    # The check is not run here at the end of training, nor for a model that takes prompts.
     if stored_result is not None or scored.trained or scored.scorer.prompter:
         return stored_result
     return depends_on_position(scored.model, scored.cases, scored.scorer.windows)
@@ -169,7 +182,8 @@ def _depends_on_position(scored: Scored) -> bool | None:
 def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Test the model on perturbed videos, check its Dice estimate, log both, and return new entries for the record."""
     entries = {"quality_estimate": evaluate_quality_estimate(scored.rows), **score_perturbed_cases(scored)}
-    if robustness := entries.get("changed_cases"):
+    robustness = entries.get("changed_cases")  # the results on the perturbed videos
+    if robustness:
         is_harmed = bool(list_harmful_changes(robustness))
         scored.progress.say(f"changes  {describe_changes(robustness)}", "message" if is_harmed else "detail")
     if not scored.trained:
@@ -180,7 +194,7 @@ def _assess_robustness(scored: Scored) -> dict[str, Any]:
 
 
 def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
-    metric = next(iter(scored.metrics))
+    metric = _get_main_metric(scored)
     rows = {row["case_id"]: row for row in scored.rows}
     worst = list_worst(scored.rows, metric, scored.metrics[metric], _NUM_WORST_CASES, scored.scorer.non_mask_outputs)
     return [

@@ -7,6 +7,16 @@ A study is a `Case` whose ``clips`` are its N videos. Its prediction is a `Score
     predicted[output]   [K]     the pooled prediction of the study
     clips[output]       [N,K]   the prediction of each video
     weights[output]     [N,K]   the pooling weights of each video; NaN if it could not be read
+
+`write_studies` writes the files after scoring, and `read_studies` reads ``studies.json`` for the HTML page::
+
+    {"answered": 40,
+     "metric": "auroc",
+     "scores": [{"name": "mean of all videos", "answers": 40, "patients": 38, "value": [0.91, 0.82, 0.97]}, …],
+     "shown": [{"id": "study-7", "words": "…", "clips": [{"id", "view", "words", "weight", "image"}, …]}, …]}
+
+``answered`` and ``answers`` count predictions, ``value`` is the metric with its 95 % interval, ``shown`` holds the best
+and the worst studies, and ``words`` is a prediction as text.
 """
 
 import math
@@ -59,14 +69,19 @@ def _list_readable_videos(prediction: ScoredCase) -> list[int]:
 
 
 def _average_videos(prediction: ScoredCase, video_indices: Sequence[int]) -> ScoredCase:
-    """Return the mean of the predictions of some of a study's videos. For one index, it is that video's prediction."""
+    """Return the mean of the predictions of some of a study's videos."""
     means = {name: values[list(video_indices)].mean(0) for name, values in prediction.clips.items()}
     return replace(prediction, predicted=means)
 
 
+def _get_video_prediction(prediction: ScoredCase, video_index: int) -> ScoredCase:
+    return _average_videos(prediction, [video_index])
+
+
 def _compute_video_weights(prediction: ScoredCase) -> Floats:
     """Return the pooling weight of each video [N], averaged over all outputs and classes."""
-    video_weights: Floats = np.nan_to_num(np.mean([weights.mean(1) for weights in prediction.weights.values()], 0))
+    weights_by_output = [weights.mean(axis=1) for weights in prediction.weights.values()]
+    video_weights: Floats = np.nan_to_num(np.mean(weights_by_output, axis=0))
     return video_weights
 
 
@@ -123,7 +138,7 @@ def _make_video_rows(study: Case, prediction: ScoredCase, outputs: Sequence[Outp
         row: dict[str, Any] = {"study_id": study.case_id, "group_id": study.group_id}
         row |= {"case_id": video.case_id, "view": video.view}
         if index in readable:
-            row |= make_case_columns(_average_videos(prediction, [index]), outputs)
+            row |= make_case_columns(_get_video_prediction(prediction, index), outputs)
         else:
             row["problem"] = "unreadable"
         for output in outputs:
@@ -191,7 +206,9 @@ def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool:
             interval = fall_back_to_wilson(bootstrap_interval, num_patients)
             yield _make_score_entry(name, cases, interval.value, interval.low, interval.high)
     videos = [
-        _average_videos(prediction, [index]) for _, prediction in studies for index in _list_readable_videos(prediction)
+        _get_video_prediction(prediction, index)
+        for _, prediction in studies
+        for index in _list_readable_videos(prediction)
     ]
     yield _make_score_entry("each video by itself", videos, score(videos)["value"])  # too many to resample
 
@@ -205,33 +222,35 @@ def _make_score_entry(
 
 def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
     """Return a study's prediction as text, with a thumbnail, prediction and weight for each of its top videos."""
-
-    def format_prediction(case: ScoredCase) -> str:
-        return "; ".join(line for output in outputs for line in task_of(output).words(output, case))
-
     weights = _compute_video_weights(prediction)
     heaviest_first = sorted(_list_readable_videos(prediction), key=lambda index: -weights[index])
     videos = []
     for index in heaviest_first[:MAX_SHOWN_VIDEOS]:
         video = study.clips[index]
         try:
-            image = Image.fromarray(read_redacted_frame(video, video.frames // 2))
+            middle_frame = Image.fromarray(read_redacted_frame(video, video.frames // 2))
         except DataError:  # damaged since it was predicted
             continue
-        height, width = compute_display_size(
-            image.height, image.width, min_side=1, max_side=_THUMBNAIL_SIDE, aspect=video.shown_aspect
-        )
-        image = image.resize((width, height))
+        without_labels = replace(_get_video_prediction(prediction, index), true={})
         videos.append(
             {
                 "id": video.case_id,
                 "view": video.view,
-                "words": format_prediction(replace(_average_videos(prediction, [index]), true={})),
+                "words": _format_prediction(without_labels, outputs),
                 "weight": float(weights[index]),
-                "image": data_uri(as_webp(image), "image/webp"),
+                "image": _make_thumbnail_uri(middle_frame, video.shown_aspect),
             }
         )
-    return {"id": study.case_id, "words": format_prediction(prediction), "clips": videos}
+    return {"id": study.case_id, "words": _format_prediction(prediction, outputs), "clips": videos}
+
+
+def _format_prediction(prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> str:
+    return "; ".join(line for output in outputs for line in task_of(output).words(output, prediction))
+
+
+def _make_thumbnail_uri(image: Image.Image, aspect: float) -> str:
+    height, width = compute_display_size(image.height, image.width, min_side=1, max_side=_THUMBNAIL_SIDE, aspect=aspect)
+    return data_uri(as_webp(image.resize((width, height))), "image/webp")
 
 
 @dataclass(frozen=True)

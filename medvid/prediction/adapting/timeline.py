@@ -267,7 +267,7 @@ def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
     key = (id(video), stretches_contrast, is_grey_model, info.black_out)
     if key not in _timelines:
         source = scale_video(video, stretches_contrast).streams["video"]
-        if not info.black_out:  # the model sees the frames with nothing blacked out
+        if not info.black_out:  # the model sees the burned-in text
             source = replace(source, as_recorded=True)
         _timelines[key] = _scan_video(source, video.frames, finds_flow=is_grey_model)
         weakref.finalize(video, _timelines.pop, key, None)

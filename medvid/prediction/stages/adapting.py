@@ -7,7 +7,9 @@ The choice itself (crop, orientation, brightness) is made by `adapt_video`, and 
 - `LiveAdapter` cannot see later frames. It chooses from the first frames that are not blank, which a `WarmupBuffer`
   before the pipeline may have collected, and again after each cut.
 
-No pixels of a recording are changed here: its windows apply the normalisation when they are read.
+Each step's ``push`` takes one item, called ``frames``, and yields any number of them to the next step. The item is a
+whole `RecordedVideo`, or one `LiveFrame` of a stream. No pixels of a recording are changed here: its `Windows`, which
+cut it into the network's clips, apply the normalisation when they are read.
 """
 
 from collections import deque
@@ -71,22 +73,27 @@ class RecordingAdapter(PipelineStep[RecordedVideo]):
         # The video stays in one piece if only selected windows are computed, or if the outputs need all of it.
         if adaptation.segment_adaptations and (windows.only_starts or not self.splits_segments):
             adaptation = replace(adaptation, segment_adaptations=())
-        subsampling = frames.subsampling
-        for segment in adaptation.segment_adaptations or [adaptation]:
+        for segment_adaptation in adaptation.segment_adaptations or [adaptation]:
             # While the candidates were compared, the network may have begun these very masks. It then continues them.
-            started_masks = preview.take_started(segment) if preview else None
-            segment_video = segment.slice_to_segment(video)
-            # The normalisation was chosen from all frames. Now keep only those at the model's frame rate.
-            if subsampling and not subsampling.keeps_all:
-                segment_video = subsampling.apply(segment_video)
-                segment = replace(segment, streams=subsampling.subsample_streams(segment.streams))
+            started_masks = preview.take_started(segment_adaptation) if preview else None
+            segment_video, subsampled_adaptation = _extract_segment(frames, segment_adaptation)
             yield replace(
                 frames,
                 video=segment_video,
-                windows=windows.with_adaptation(segment),
+                windows=windows.with_adaptation(subsampled_adaptation),
                 started_masks=started_masks,
                 adaptation=adaptation,
             )
+
+
+def _extract_segment(recording: RecordedVideo, adaptation: Adaptation) -> tuple[Case, Adaptation]:
+    """Return the segment to which a normalisation applies, and that normalisation, both at the model's frame rate."""
+    video = adaptation.slice_to_segment(recording.video)
+    subsampling = recording.subsampling
+    if not subsampling or subsampling.keeps_all:
+        return video, adaptation
+    # The normalisation was chosen from all frames, so frames are dropped only now.
+    return subsampling.apply(video), replace(adaptation, streams=subsampling.subsample_streams(adaptation.streams))
 
 
 class WarmupBuffer(PipelineStep[LiveFrame]):
@@ -101,19 +108,19 @@ class WarmupBuffer(PipelineStep[LiveFrame]):
         self._first_images: Sequence[Array] = ()
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
-        """Yield frames with their `LiveFrame.first_images`."""
-        self._buffer.append(frames)
-        is_first = len(self._buffer) == 1
+        """Yield frames with ``first_images``: the images of the warm-up, or none before it has ended."""
         is_warmup_over = bool(self._first_images)
+        is_first = not self._buffer
         if is_warmup_over or (is_first and _is_blank(frames.image)):
-            yield replace(self._buffer.pop(), first_images=self._first_images)
+            yield replace(frames, first_images=self._first_images)
             return
+        self._buffer.append(frames)
         needs_no_normalisation = is_first and not _FrameNormaliser(self._info, [frames.image]).changes_image
         if len(self._buffer) == _NUM_WARMUP_FRAMES or needs_no_normalisation:
             yield from self.finish()
 
     def finish(self) -> Iterator[LiveFrame]:
-        """Yield the buffered frames."""
+        """End the warm-up, and yield the buffered frames."""
         self._first_images = [frame.image for frame in self._buffer]
         while self._buffer:
             yield replace(self._buffer.pop(0), first_images=self._first_images)
@@ -143,15 +150,26 @@ class LiveAdapter(PipelineStep[LiveFrame]):
             return
         self._recent_images.append(frames.image.copy())  # the caller may use its array again
         is_cut = self._cut_finder.add(frames.image) is not None
-        if self._normaliser is None and (frames.first_images or not _is_blank(frames.image)):
-            self._normaliser = _FrameNormaliser(self._info, frames.first_images or [frames.image])
-            if summary := self._normaliser.adaptation.summary:
-                self._report(note_adapted_stream(summary))
-        elif self._normaliser and is_cut and not _is_blank(self._recent_images[0]):
+        if self._normaliser is None:
+            self._normaliser = self._choose_first_normaliser(frames)
+        elif is_cut and not _is_blank(self._recent_images[0]):
             # A cut is confirmed `MIN_CUT_FRAMES` frames after it, so the recent images are those of the new segment.
             self._normaliser = _FrameNormaliser(self._info, list(self._recent_images))
             frames = replace(frames, begins_segment=True)
-        yield self._normaliser.normalise(frames) if self._normaliser and self._normaliser.changes_image else frames
+
+        if self._normaliser and self._normaliser.changes_image:
+            frames = self._normaliser.normalise(frames)
+        yield frames
+
+    def _choose_first_normaliser(self, frame: LiveFrame) -> _FrameNormaliser | None:
+        """Choose from the warm-up images, or else from this frame, and report it. None while the stream is blank."""
+        if not frame.first_images and _is_blank(frame.image):
+            return None
+        normaliser = _FrameNormaliser(self._info, frame.first_images or [frame.image])
+        summary = normaliser.adaptation.summary
+        if summary:
+            self._report(note_adapted_stream(summary))
+        return normaliser
 
 
 def note_adapted_stream(summary: str) -> Remark:
@@ -160,31 +178,38 @@ def note_adapted_stream(summary: str) -> Remark:
 
 
 class _FrameNormaliser:
-    """Chooses a normalisation from a few frames, wrapped as a short video, and applies it to later frames.
+    """Chooses a normalisation from a few frames, and applies it to later frames.
+
+    An `Adaptation` does not transform arrays. It holds sources that read another source and transform its frames::
+
+        adaptation.streams["video"]  →  reads the source of `read_latest`  →  which serves ``self.images``
+
+    So to normalise a frame, this class puts it into ``images``, and reads frame 0 of the adaptation's source.
 
     Attributes:
-        images: the frames that `read_latest` serves: first those for the choice, later the one being normalised.
+        images: first the frames for the choice, and later the one that is being normalised.
         size: the height and width of the first frame. The size may change during a stream.
+        adaptation: the chosen normalisation.
+        changes_image: whether it changes anything.
     """
 
     def __init__(self, info: ModelInfo, images: Sequence[Array]) -> None:
         self.images = images
         self.size = images[0].shape[:2]
-        # `adapt_video` needs a case. Its source reads from `self.images`, as do the normalised streams that wrap it.
         source = Source(reader=f"{__name__}:read_latest", options=self)
         video = Case(case_id="stream", group_id="stream", frames=len(images), streams={"video": source})
-        self.adaptation = adapt_video(info, video, None)
+        self.adaptation = adapt_video(info, video, preview=None)
         self.images = ()
         self.changes_image = "video" in self.adaptation.streams
 
     def normalise(self, frame: LiveFrame) -> LiveFrame:
         """Return the frame with its normalised image, and with the geometry that maps results back."""
-        # Reading frame 0 of the normalised stream, below, now gives this image.
         self.images = [frame.image]
         height, width = frame.image.shape[:2]
         matrix = torch.tensor([*self.adaptation.matrix, (0, 0, 1)]).float() if self.adaptation.matrix else torch.eye(3)
         # The outline and the matrix refer to the size of the first frame, which this frame need not have.
-        outline = tuple((x * width / self.size[1], y * height / self.size[0]) for x, y in self.adaptation.outline)
+        first_height, first_width = self.size
+        outline = tuple((x * width / first_width, y * height / first_height) for x, y in self.adaptation.outline)
         return replace(
             frame,
             adaptation=replace(self.adaptation, outline=outline, segment_adaptations=()),
@@ -195,15 +220,18 @@ class _FrameNormaliser:
 
 def read_latest(source: Source, frames: Sequence[int]) -> Array:
     """Read the current frames of a `_FrameNormaliser`, resized to the size of its first frame."""
-    size = source.options.size
-    images = (source.options.images[frame] for frame in frames)
-    return np.stack(
-        [
-            image if image.shape[:2] == size else resize_frames(image[None], size)[0].permute(1, 2, 0).numpy()
-            for image in images
-        ]
-    )
+    normaliser: _FrameNormaliser = source.options
+    return np.stack([_resize_if_needed(normaliser.images[frame], normaliser.size) for frame in frames])
+
+
+def _resize_if_needed(image: Array, size: tuple[int, int]) -> Array:
+    if image.shape[:2] == size:
+        return image
+    channels_first = resize_frames(image[None], size)[0]
+    return channels_first.permute(1, 2, 0).numpy()
 
 
 def _is_blank(image: Array) -> bool:
-    return bool(np.ptp(image[::4, ::4], axis=(0, 1)).max() <= _MAX_BLANK_RANGE)
+    sampled_pixels = image[::4, ::4]
+    channel_ranges = np.ptp(sampled_pixels, axis=(0, 1))
+    return bool(channel_ranges.max() <= _MAX_BLANK_RANGE)

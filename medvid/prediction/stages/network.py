@@ -8,9 +8,12 @@ The masks of a recording are computed in the first of these ways that applies:
 4. A causal network with a *state* takes consecutive windows, and carries its state from each to the next.
 5. Any other network takes independent windows.
 
-All five give batches of windows, which `blend_masks` merges into one probability map per frame. The networks of an
-ensemble are its *members*; a single model is the only member of its own. `Capabilities` holds a network and says
-which of these ways it supports. A `Chunk` is a batch of windows that has been read, but not yet run.
+All five give batches of windows, which `blend_masks` merges into one probability map per frame.
+
+Terms: a *window* is a clip that the network takes at once, and `Windows` says how a video is cut into them and read. A
+`Chunk` is a batch of windows that has been read, but not yet run. A *member* is the `Capabilities` of one network of an
+ensemble, or of the only network: it holds that network, and says which of the five ways it supports. A step's ``push``
+takes a whole recording, called ``frames``, and yields copies of it with results added.
 """
 
 from collections import deque
@@ -60,7 +63,7 @@ class MaskRunner(PipelineStep[RecordedVideo]):
     def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield the masks as they are finished."""
         # The choice of the normalisation may have started the network on these masks already.
-        blocks = frames.started_masks or self._segment(frames.video, frames.windows)
+        blocks = frames.started_masks or self._predict_masks(frames.video, frames.windows)
         if self._begins_summaries:
             # Queue the GPU work for each block's statistics at once, before the next step waits for them.
             blocks = look_ahead(map(FrameBlock.begin_summary, blocks), frames.windows.device)
@@ -81,23 +84,24 @@ class MaskRunner(PipelineStep[RecordedVideo]):
         if not self.is_local:
             return None
 
-        def segment(candidate: Windows) -> Iterator[FrameBlock]:
-            adaptation = candidate.adaptation or Adaptation()
-            return self._segment(adaptation.slice_to_segment(video), candidate)
+        def predict_with(candidate_windows: Windows) -> Iterator[FrameBlock]:
+            adaptation = candidate_windows.adaptation or Adaptation()
+            return self._predict_masks(adaptation.slice_to_segment(video), candidate_windows)
 
-        return Preview(segment, video, windows)
+        return Preview(predict_with, video, windows)
 
-    def _segment(self, video: Case, windows: Windows) -> Iterator[FrameBlock]:
+    def _predict_masks(self, video: Case, windows: Windows) -> Iterator[FrameBlock]:
         """Yield the mask blocks of one temporal segment, with the frame numbers of the whole video."""
         first_frame = windows.adaptation.frames.start if windows.adaptation else 0
         member_blocks = [
             blend_masks(self._run(member, video, windows, chunks), self._output, video, windows)
             for member, chunks in zip(self._members, self._read_chunks(video, windows), strict=True)
         ]
-        for block, *others in zip(*member_blocks, strict=True):
+        for blocks in zip(*member_blocks, strict=True):  # the same frames, from each member
+            block = blocks[0]
             probabilities = block.probabilities
-            if others:
-                probabilities = torch.stack([member_block.probabilities for member_block in (block, *others)]).mean(0)
+            if len(blocks) > 1:
+                probabilities = torch.stack([member_block.probabilities for member_block in blocks]).mean(0)
             if not probabilities.is_cuda:  # continue on the CPU: Apple's GPU lacks some of the later operations
                 probabilities = probabilities.cpu()
             frames = [first_frame + frame for frame in block.frames]
@@ -106,20 +110,20 @@ class MaskRunner(PipelineStep[RecordedVideo]):
     def _run(
         self, capabilities: Capabilities, video: Case, windows: Windows, chunks: Iterator[Chunk]
     ) -> Iterator[WindowBatch]:
-        """Return one network's window probabilities. With prompts, a tracker or a state, ``chunks`` is not used."""
+        """Return one network's window probabilities, in one of the five ways. Only 3 and 5 consume ``chunks``."""
         network = capabilities.network
         activate = partial(activate_masks, self._output, windows)
-        if capabilities.is_tracker:
+        if capabilities.is_tracker:  # 1
             raw_batches = track_frames(network, self._output, video, windows, self._prompts)
-        elif self._prompts is not None and self._prompts.frames:
+        elif self._prompts is not None and self._prompts.frames:  # 2
             raw_batches = self._prompts.batches(network, self._output, video, windows)
-        elif capabilities.uses_temporal_stage(windows) and windows.clip.frames == 1 and video.frames > 1:
+        elif capabilities.uses_temporal_stage(windows) and windows.clip.frames == 1 and video.frames > 1:  # 3
             # ``dict`` keeps all raw outputs of the network for the temporal stage. They are activated afterwards.
-            segment = partial(run_windows, network, video, windows, dict)
-            raw_batches = capabilities.temporal_stage.follow_video(chunks, segment, self._output.name)
-        elif capabilities.carries_state(windows):
+            run_single_frames = partial(run_windows, network, video, windows, dict)
+            raw_batches = capabilities.temporal_stage.follow_video(chunks, run_single_frames, self._output.name)
+        elif capabilities.carries_state(windows):  # 4
             raw_batches = step_through(capabilities, video, windows, sorted_by_start=True)
-        else:
+        else:  # 5
             return run_windows(network, video, windows, activate, chunks)
         return (replace(batch, outputs=activate(batch.outputs)) for batch in raw_batches)
 

@@ -231,8 +231,11 @@ class Captions:
         for curve, colour in zip(curves, colours, strict=False):
             points: list[tuple[float, float] | None] = []
             for frame, value in enumerate(curve):
-                x = self._compute_x(frame + 0.5, len(curve))
-                points.append((x, y_of_low - (value - low) * pixels_per_unit) if math.isfinite(value) else None)
+                if math.isfinite(value):
+                    x = self._compute_x(frame + 0.5, len(curve))
+                    points.append((x, float(y_of_low - (value - low) * pixels_per_unit)))
+                else:
+                    points.append(None)
             self._draw_polyline(points, colour)
         return bottom
 
