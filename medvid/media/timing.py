@@ -1,6 +1,7 @@
 """Infer a video's frame rate from its timestamps and, if the rate is variable, the time of each frame.
 
-Timestamps are whole numbers of ticks, so a constant rate rarely gives equal intervals. With ticks of 1 ms:
+A timestamp (*stamp*) counts the *ticks* of the file's clock, and an *interval* is the time from one frame to the next.
+Stamps are whole numbers, so a constant rate rarely gives equal intervals. With ticks of 1 ms:
 
     timestamps            header   result
     0, 33, 67, 100, 133   30 fps   30 fps and no times: the differences are only rounding
@@ -27,24 +28,59 @@ if TYPE_CHECKING:
 NO_TIMESTAMP = -(1 << 63)
 """FFmpeg's own value for a missing time stamp."""
 
-_MILLISECOND_S = 0.001
-_COARSEST_TICK_S = 0.01  # GIF counts in hundredths of a second
-# Factors that move a limit off a round number, at which rounding errors would decide a comparison.
-_JUST_BELOW = 0.999
-_JUST_ABOVE = 1.001
+_MAX_FPS = 50_000
+"""A higher rate is taken for an error in the file. Even high-speed laryngoscopy stays below it."""
+
+_MILLISECOND_CLOCK_FPS = 1000
+"""The rate that results if the stamps 0, 1, 2, … are read as milliseconds."""
+
+# How far frames may lie from the grid of a constant rate; see `_compute_tolerance_s`.
+
+_FINEST_ROUNDING_S = 0.001
+"""Times may have been rounded to milliseconds, even if the file now has a finer clock."""
+
+_COARSEST_ROUNDING_S = 0.01
+"""GIF counts in hundredths of a second. Times in still coarser steps are not taken to be rounded."""
 
 _MAX_JITTER_INTERVALS = 0.05
-"""How far a frame may lie from where a constant rate would put it, in frame intervals."""
+"""The deviation that is tolerated even without rounding, in frame intervals: 2 ms at 25 fps."""
 
 _MAX_MPEG_JITTER_INTERVALS = 2.5
-"""The same in an MPEG program stream. It stamps its packets, and FFmpeg may give a stamp to a neighbouring frame."""
+"""The jitter of an MPEG program stream. It stamps its packets, and FFmpeg may give a stamp to a neighbouring frame."""
 
-_MIN_JUMP_S = 10.0  # FFmpeg's threshold for a new start of the clock in MPEG streams
+_MAX_RATE_MISMATCH = 0.002
+"""The header's rate is preferred to a mean rate within this fraction of it: 30 fps to a measured 29.97, for example."""
+
+_JUST_BELOW = 0.999
+"""Tightens a limit, so that a value exactly on the limit fails, whatever its floating-point error."""
+
+_JUST_ABOVE = 1.001
+"""Widens a limit, so that a value exactly on the limit passes, whatever its floating-point error."""
+
+# Gaps between frames.
+
+_MIN_JUMP_S = 10.0
+"""A longer gap in an MPEG stream means that its clock was restarted. This is FFmpeg's own threshold."""
+
 _MIN_JUMP_INTERVALS = 10
-_MAX_FPS = 50_000  # frames per second, above those of high-speed laryngoscopy
+"""Such a gap must also exceed this many usual intervals, so that the frames of a very slow video are no jumps."""
 
 _REORDER_DEPTH = 4
 """Frames are stored up to this far out of order. So a video that was cut may have gaps among this many last frames."""
+
+_MIN_REGULAR_FRACTION = 0.75
+"""Gaps count as dropped frames only if at least this fraction of the intervals have the usual length."""
+
+_MAX_MULTIPLE_ERROR = 0.1
+"""An interval counts as n usual intervals if it differs from them by less than this fraction."""
+
+# Android videos that do not play in real time.
+
+_MIN_SLOW_MOTION_FACTOR = 1.5
+"""A video is in slow motion if it was captured at least this many times as fast as it plays."""
+
+_MIN_TIME_LAPSE_FACTOR = 3
+"""A video is a time lapse if it plays at least this many times as fast as it was captured."""
 
 _DROPPED_FRAMES_NOTE = (
     "Frames are missing from an otherwise constant frame rate, though the file shows no damage: they were dropped "
@@ -109,8 +145,8 @@ def _is_rate_of_clock(rate: float, ticks: _Ticks, format_name: str) -> bool:
     if not is_one_frame_per_tick:
         return False
     if format_name == "avi":
-        return round(rate) == 1000
-    return rate >= 1000
+        return round(rate) == _MILLISECOND_CLOCK_FPS
+    return rate >= _MILLISECOND_CLOCK_FPS
 
 
 def _choose_rate(ticks: _Ticks, tick_s: float, header_rates: Sequence[float], format_name: str) -> tuple[float, bool]:
@@ -119,24 +155,29 @@ def _choose_rate(ticks: _Ticks, tick_s: float, header_rates: Sequence[float], fo
     The rate is the first of these that exists:
 
     1. a rate in the header that explains every timestamp;
-    2. a rate in the header within 0.2 % of the mean rate;
+    2. a rate in the header that is close to the mean rate;
     3. the mean rate.
     """
     times_s = ticks * tick_s
     mean_interval_s = float(times_s[-1]) / (len(times_s) - 1)
     tolerance_s = _compute_tolerance_s(np.diff(ticks), tick_s, mean_interval_s, format_name)
 
-    header_tolerance_s = max(tolerance_s, _JUST_BELOW * min(tick_s, _MILLISECOND_S))
+    # 1. Even exact stamps of the header's rate are rounded to ticks, so less than one tick (up to 1 ms) is tolerated.
+    tick_rounding_s = _JUST_BELOW * min(tick_s, _FINEST_ROUNDING_S)
     for rate in header_rates:
-        if _measure_deviation_s(times_s, rate) < header_tolerance_s:
+        if _measure_deviation_s(times_s, rate) < max(tolerance_s, tick_rounding_s):
             return rate, True
 
     mean_rate = 1 / mean_interval_s
     is_constant = _measure_deviation_s(times_s, mean_rate) < tolerance_s
+    # 2. The header only supplies the number here. Whether the rate is constant was judged by the mean rate.
     for rate in header_rates:
-        if math.isclose(rate * mean_interval_s, 1, rel_tol=0.002):
+        ratio_to_mean_rate = rate * mean_interval_s
+        if math.isclose(ratio_to_mean_rate, 1, rel_tol=_MAX_RATE_MISMATCH):
             return rate, is_constant
-    return float(f"{mean_rate:.12g}"), is_constant  # 24.999999999999996 becomes 25.0
+
+    # 3. Rounding to 12 digits turns 24.999999999999996 into 25.0.
+    return float(f"{mean_rate:.12g}"), is_constant
 
 
 def _measure_deviation_s(times_s: npt.NDArray[np.float64], rate: float) -> float:
@@ -145,14 +186,29 @@ def _measure_deviation_s(times_s: npt.NDArray[np.float64], rate: float) -> float
 
 
 def _compute_tolerance_s(intervals: _Ticks, tick_s: float, mean_interval_s: float, format_name: str) -> float:
-    """Return how far a frame may deviate from a constant rate, by the rounding of timestamps or their usual jitter."""
-    # The true resolution may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
-    resolution_ticks = int(np.gcd.reduce(intervals.round().astype(np.int64)))
-    resolution_s = max(_MILLISECOND_S, resolution_ticks * tick_s)
-    may_be_rounding = resolution_s <= min(_JUST_ABOVE * _COARSEST_TICK_S, mean_interval_s / 2)
-    rounding_s = resolution_s if may_be_rounding else 0.0
-    jitter_s = (_MAX_MPEG_JITTER_INTERVALS if format_name == "mpeg" else _MAX_JITTER_INTERVALS) * mean_interval_s
-    return _JUST_BELOW * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
+    """Return how far a frame may lie from the grid of a constant rate: the larger of rounding and jitter.
+
+    With ticks of 1 ms:
+
+        intervals     rounding   jitter   tolerance
+        33, 34, 33     1 ms      1.7 ms   just below 1.7 ms
+        30, 40, 30    10 ms      1.7 ms   just below 10 ms: 30 fps, in hundredths of a second
+        40, 80, 40    none       2.7 ms   just below 2.7 ms: 40 ms is too coarse to be rounding
+    """
+    rounding_s = _estimate_rounding_s(intervals, tick_s, mean_interval_s)
+    jitter_intervals = _MAX_MPEG_JITTER_INTERVALS if format_name == "mpeg" else _MAX_JITTER_INTERVALS
+    jitter_s = jitter_intervals * mean_interval_s
+    return _JUST_BELOW * max(rounding_s, jitter_s)  # rounding never moves a time by a whole unit
+
+
+def _estimate_rounding_s(intervals: _Ticks, tick_s: float, mean_interval_s: float) -> float:
+    """Return the unit to which the times seem to have been rounded; 0 if rounding cannot explain that unit."""
+    # The unit may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
+    unit_ticks = int(np.gcd.reduce(intervals.round().astype(np.int64)))
+    unit_s = max(_FINEST_ROUNDING_S, unit_ticks * tick_s)
+    # A unit near the frame interval would pass off a missing frame as rounding, so half an interval is the most.
+    max_unit_s = min(_JUST_ABOVE * _COARSEST_ROUNDING_S, mean_interval_s / 2)
+    return unit_s if unit_s <= max_unit_s else 0.0
 
 
 def _has_dropped_frames(intervals: _Ticks) -> bool:
@@ -165,8 +221,8 @@ def _has_dropped_frames(intervals: _Ticks) -> bool:
     has_gaps = (rounded > 1).any()
     if not has_gaps:
         return False
-    is_mostly_regular = np.mean(rounded == 1) >= 0.75
-    are_whole_multiples = (abs(multiples - rounded) < 0.1 * rounded).all()
+    is_mostly_regular = np.mean(rounded == 1) >= _MIN_REGULAR_FRACTION
+    are_whole_multiples = (abs(multiples - rounded) < _MAX_MULTIPLE_ERROR * rounded).all()
     return bool(is_mostly_regular and are_whole_multiples)
 
 
@@ -202,6 +258,7 @@ def _repair_timestamps(stamps: Sequence[int], tick_s: float, clock_may_restart: 
     all_stamps = np.asarray(stamps, np.int64)
     stamped_frames = np.flatnonzero(all_stamps != NO_TIMESTAMP)
     known_stamps = all_stamps[stamped_frames].astype(np.float64)
+    # Sorting would interleave the parts of a joined file, so stamps that may hold restarts keep their order.
     if not clock_may_restart or _is_in_decoding_order(known_stamps):
         known_stamps = np.sort(known_stamps)
 
@@ -224,9 +281,13 @@ def _repair_timestamps(stamps: Sequence[int], tick_s: float, clock_may_restart: 
 
 
 def _is_in_decoding_order(stamps: _Ticks) -> bool:
-    """Return whether the stamps decrease too often for restarts of the clock to explain it."""
+    """Return whether the stamps decrease too often for restarts of the clock to explain it.
+
+    A restart makes one decrease per joined file. Frames in decoding order make many: 0, 120, 40, 80, 240, 160, 200.
+    """
     num_decreases = (np.diff(stamps) < 0).sum()
-    return bool(num_decreases > max(2, len(stamps) / 10))
+    max_restarts = max(2, len(stamps) / 10)
+    return bool(num_decreases > max_restarts)
 
 
 def _find_steps_near_jumps(intervals: _Ticks, median_interval: float, tick_s: float) -> Bools:
@@ -255,7 +316,7 @@ def find_slow_motion_factor(tags: Mapping[str, str], fps: float | None, times_s:
     """Return the factor by which an Android slow-motion or time-lapse video plays slower than real time; else 1.
 
     Ordinary videos have the capture-rate tag too, and in dim light their mean rate falls short of it. So slow motion is
-    judged by the shortest intervals between frames.
+    judged by the shortest intervals between frames (their first decile). ``tags`` are the file's metadata.
     """
     try:
         capture_fps = float(tags.get("com.android.capture.fps", ""))
@@ -264,6 +325,6 @@ def find_slow_motion_factor(tags: Mapping[str, str], fps: float | None, times_s:
     if not fps or not 0 < capture_fps < math.inf:
         return 1.0
     shortest_interval_s = float(np.quantile(np.diff(times_s), 0.1)) if len(times_s) > 1 else 1 / fps
-    is_slow_motion = capture_fps * shortest_interval_s >= 1.5
-    is_time_lapse = capture_fps <= fps / 3
+    is_slow_motion = capture_fps * shortest_interval_s >= _MIN_SLOW_MOTION_FACTOR
+    is_time_lapse = capture_fps <= fps / _MIN_TIME_LAPSE_FACTOR
     return capture_fps / fps if is_slow_motion or is_time_lapse else 1.0

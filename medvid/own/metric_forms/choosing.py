@@ -1,16 +1,18 @@
 """Choose how to call a user's metric function, by trying each candidate on synthetic data.
 
-A *form* converts medvid's predictions and targets to the function's two arguments, such as two label maps [H,W]. A
-*convention* is a form together with the choice of tensors or NumPy arrays. A convention *discriminates* if the function
-then scores a perfect prediction differently from a poor one. Lists of both are in order of preference.
+A function ``metric(predicted, true)`` does not say which shapes it expects. So it is called in several ways, on one
+perfect prediction and on a few poor ones, and its values show which way is meant.
 
-A function of scikit-learn, MONAI or TorchMetrics gets the first convention that works. Any other is tested further:
+Terms:
+    form: a conversion of medvid's predictions and targets to the function's two arguments. For masks, it may give two
+        label maps [H,W] (`as_label_maps`), a batch of them (`as_label_map_batch`), or a one-hot batch.
+    convention: a form, together with the choice of tensors or NumPy arrays.
+    discriminates: with this convention, the function scores the perfect prediction differently from a poor one.
+    ideal value: what a perfect prediction usually scores: 1 or 100, or 0 for an error.
+    overlap measure: a metric that behaves like Dice or IoU.
 
-    observation                                     conclusion                      handled by
-    only logits give a perfect mask 0, 1 or 100     it has its own activation       `_find_logit_convention`
-    transposing the masks changes the value         it takes rows for a batch       `_choose_mask_convention`
-    a perfect mask of class 2 scores above 1        it is for binary masks only     `_reject_binary_only_overlap`
-    shuffling the predictions changes nothing       two shapes broadcast            `_drop_broadcasting`
+Lists of forms and of conventions are in order of preference. `choose_convention` gives the overall procedure, and the
+tests of a function's behaviour are in `medvid.own.metric_forms.behaviour`.
 """
 
 import math
@@ -43,6 +45,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 _KNOWN_LIBRARIES = ("sklearn", "monai", "torchmetrics")
+_IDEAL_VALUES = (0, 1, 100)
 
 
 class Choice(NamedTuple):
@@ -53,40 +56,52 @@ class Choice(NamedTuple):
 
 
 def choose_convention(function: Any, output: OutputSpec, forms: list[Form], data: SyntheticData) -> Choice:
-    """Return the way to call a metric.
+    """Return the way to call a metric. The first of these rules that applies decides:
+
+    1. A custom metric of masks applies its own sigmoid or softmax: it gets logits, even if all ``forms`` have failed.
+    2. No form works on the synthetic data: real predictions are still tried, in the preferred form.
+    3. The function is from a known library, for which the ``forms`` were listed: it gets the first that works.
+    4. It is a custom metric of masks: find out whether it takes one mask or a batch.
+    5. It is a custom metric of clips or frames: find out whether it takes probabilities or classes.
 
     Raises:
         ConfigError: several forms work but disagree, or the function scores a perfect mask wrongly.
     """
     preferred_form = forms[0]
     is_mask = task_of(output).belongs_to == "pixel"
-    is_sklearn = is_from_library("sklearn", function)
     is_known_library = any(is_from_library(library, function) for library in _KNOWN_LIBRARIES)
     conventions, errors = _try_forms(function, forms, data)
-    if is_mask and not is_known_library:
+
+    if is_mask and not is_known_library:  # rule 1
         logit_convention = _find_logit_convention(function, conventions, data)
-        if logit_convention:  # the function applies its own activation, so errors in the other forms do not matter
+        if logit_convention:
             return Choice(logit_convention)
-    if not conventions:  # real predictions are still tried, in the preferred form
-        fallback = Convention(function, preferred_form, takes_arrays=is_sklearn, data=data)
-        if not errors:
-            return Choice(fallback)
-        # scikit-learn's last error is the most useful: it names a missing option once the shapes are right.
-        return Choice(fallback, failure=errors[-1] if is_sklearn else errors[0])
-    if is_known_library:  # the forms were listed for this library, so the first that works needs no further test
+    if not conventions:  # rule 2
+        return _fall_back(function, preferred_form, data, errors)
+    if is_known_library:  # rule 3
         return Choice(conventions[0])
-    if is_mask:
+    if is_mask:  # rule 4
         convention = _choose_mask_convention(conventions)
         _reject_binary_only_overlap(convention)
         return Choice(convention)
-    return Choice(_choose_prediction_convention(_drop_broadcasting(conventions), preferred_form))
+    return Choice(_choose_prediction_convention(_drop_broadcasting(conventions), preferred_form))  # rule 5
+
+
+def _fall_back(function: Any, form: Form, data: SyntheticData, errors: list[Exception]) -> Choice:
+    """Return the choice of a form that has not worked, with the most useful of the function's errors, if any."""
+    is_sklearn = is_from_library("sklearn", function)
+    convention = Convention(function, form, takes_arrays=is_sklearn, data=data)
+    if not errors:
+        return Choice(convention)
+    # scikit-learn's last error is the most useful: it names a missing option once the shapes are right.
+    return Choice(convention, failure=errors[-1] if is_sklearn else errors[0])
 
 
 def _try_forms(function: Any, forms: list[Form], data: SyntheticData) -> tuple[list[Convention], list[Exception]]:
     """Return the conventions that discriminate, at most one per form, and the errors of those that failed.
 
-    The first form is also kept if its value is a constant number, except for MONAI's metrics. Each form is tried with
-    tensors, and with NumPy arrays only if that did not work.
+    Each form is tried with tensors, and with NumPy arrays only if that did not work. The first form need not
+    discriminate, since a constant value may be intended, as for a mean confidence. MONAI's metrics always must.
     """
     array_options = [True] if is_from_library("sklearn", function) else [False, True]
     conventions = []
@@ -147,40 +162,56 @@ def _find_logit_convention(function: Any, conventions: list[Convention], data: S
 def _choose_mask_convention(conventions: list[Convention]) -> Convention:
     """Return the first convention, unless the metric then mistakes an image axis for the batch or channel axis.
 
-    For example, a Dice score that is written for batches accepts one mask [H,W], but scores each row as an image, so
-    that transposing the masks changes its value. A convention is *sound* if it discriminates, and treats rows and
-    columns alike. The first of these rules that applies decides:
-
-    1. The first convention is sound: keep it.
-    2. A sound convention behaves like Dice: take it.
-    3. The function does not work on a single label map, and a sound convention handles batches: take that.
-    4. The function treats the rows and columns of a label map differently, and handles batches of them: ask the user.
-    5. Keep the first convention.
+    For example, a Dice score that is written for batches accepts one mask [H,W], but scores each row as an image. That
+    mistake shows because transposing the masks changes the value. A convention is *sound* if it discriminates, and
+    transposing changes nothing.
 
     Raises:
-        ConfigError: rule 4 applies.
+        ConfigError: only the user can tell whether the metric is meant to score rows.
     """
     first = conventions[0]
-    sound = [
-        convention for convention in conventions if convention.discriminates and is_transpose_invariant(convention)
-    ]
+    sound = [convention for convention in conventions if _is_sound(convention)]
     if sound and sound[0] is first:
         return first
-
     sound_for_batches = [convention for convention in sound if is_for_batches(convention)]
-    # A constant value is a mistake, so any sound convention may take over. Treating rows and columns differently may
-    # be intended, so then the replacement must also be shown to handle batches.
-    replacements = sound_for_batches if first.discriminates else sound
-    for convention in replacements:
+    if first.discriminates:
+        return _resolve_transpose_dependence(first, sound_for_batches)
+    return _resolve_constant_value(first, sound, sound_for_batches)
+
+
+def _is_sound(convention: Convention) -> bool:
+    return convention.discriminates and is_transpose_invariant(convention)
+
+
+def _resolve_constant_value(
+    first: Convention, sound: list[Convention], sound_for_batches: list[Convention]
+) -> Convention:
+    """Choose the convention of a metric that gives all masks the same value in the ``first`` one."""
+    # A constant value is a mistake in an overlap measure, so any sound convention that shows one takes over.
+    for convention in sound:
         if is_overlap_measure(convention):
             return convention
-
     works_on_label_maps = first.form is as_label_maps
     if sound_for_batches and not works_on_label_maps:
         return sound_for_batches[0]
+    return first
 
-    handles_label_map_batch = any(convention.form is as_label_map_batch for convention in sound_for_batches)
-    if first.discriminates and handles_label_map_batch:
+
+def _resolve_transpose_dependence(first: Convention, sound_for_batches: list[Convention]) -> Convention:
+    """Choose the convention of a metric that treats rows and columns differently in the ``first`` one.
+
+    That may be intended, so only a convention in which the metric is shown to handle batches may take over.
+    """
+    if not sound_for_batches:
+        return first
+    for convention in sound_for_batches:
+        if is_overlap_measure(convention):
+            return convention
+    works_on_label_maps = first.form is as_label_maps
+    if not works_on_label_maps:
+        return sound_for_batches[0]
+    # The metric works on one label map. If it also handles a batch of them, either may be meant.
+    if any(convention.form is as_label_map_batch for convention in sound_for_batches):
         raise ConfigError(
             f"Your metric {first.function_name!r} seems to be written for a batch of masks, but gets one mask [H,W], "
             "whose rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. "
@@ -218,15 +249,18 @@ def _drop_broadcasting(conventions: list[Convention]) -> list[Convention]:
 def _choose_prediction_convention(conventions: list[Convention], documented_form: Form) -> Convention:
     """Choose the convention of a clip-level or frame-level metric.
 
-    The ``documented_form`` is the one that the manual promises: probabilities [N,K]. If it does not suit, the first
-    convention that discriminates is chosen, provided that the others agree on a perfect prediction's value.
+    The ``documented_form`` is the one that the manual promises: probabilities [N,K]. It is kept if it suits the metric.
+    Otherwise the first convention that discriminates is chosen.
+
+    Raises:
+        ConfigError: the metric may mean probabilities or classes, and a perfect prediction scores differently in each.
     """
     first = conventions[0]
     discriminating = [convention for convention in conventions if convention.discriminates]
     if first.form is documented_form:
         # A constant value may be intended, as for a mean confidence. Another convention replaces it only if that gives
         # an ideal value for a perfect prediction.
-        has_ideal_alternative = any(convention.score_perfect() in (0, 1, 100) for convention in discriminating)
+        has_ideal_alternative = any(convention.score_perfect() in _IDEAL_VALUES for convention in discriminating)
         if first.discriminates or not has_ideal_alternative:
             return first
     chosen, *alternatives = discriminating
