@@ -23,6 +23,9 @@ For example, with a budget of 10 minutes and 0.5 s per step::
     overtime_s           50
     minutes              10     (200 + 700 * 0.5 + 50) / 60, the estimated length of the run
 
+A *pass* scores each video of a split once. A *linear probe* is a classifier that is fitted on frozen features, and
+*cached variants* are augmented copies of the training clips, whose features are computed once.
+
 Names that end in ``_s`` are seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
 """
 
@@ -53,9 +56,10 @@ MAX_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """The maximum number of epochs for each label level, however much time is left."""
 
 _LONG_RUN_FACTOR = 25
+"""A long run (see `Schedule.suits_long_runs`) may train for this many times the candidate's ``least_steps``."""
+
 _LONG_RUN_EPOCHS = 5000
-"""With fresh augmentation, masks and points keep improving for much longer, which only a GPU has the time for. There,
-training may take this factor times the candidate's ``least_steps``, but at most this many epochs."""
+"""The maximum number of epochs of a long run."""
 
 _MAX_READING_FRACTION = 0.5
 """Preprocessing, encoding and scoring may take this fraction of the budget, or more if training does not need it."""
@@ -69,20 +73,20 @@ _MAX_WINDOWS_FRACTION = 0.25
 _TEACHER_STEPS_FACTOR = 10
 """With unlabelled videos, training may go on for this many times the candidate's ``least_steps``."""
 
-
 _MAX_NON_TRAINING_FRACTION = 0.95
 """If the work besides training takes more than this fraction of the budget, the run cannot finish in time."""
 
 _TRAINING_DIVISOR = 6
+"""Training gets at least a sixth of the budget, however long the other work takes."""
+
 _LATE_TRAINING_DIVISOR = 3
-"""Training gets at least the budget divided by these: normally, and if the run cannot finish in time anyway."""
+"""Training gets a third of the budget if the run cannot finish in time anyway."""
 
 _TEST_PASSES = 2.5
 """The test costs as much as this many passes over its videos, since they are also scored for two baselines."""
 
 _MAX_PREPROCESSING_CORES = 8
 """The number of cores from which more are not assumed to speed up preprocessing on a CPU."""
-
 
 _BF16_BENCHMARK_FACTOR = 1.5
 """A CPU's benchmark computes for this many times as long if it also times bfloat16."""
@@ -103,12 +107,14 @@ class Schedule(Workload):
 
         data, machine, candidate    the data set's statistics, the hardware, and the network with its recipe
         fixed                       the settings that the plan must not change, by key
-        frozen                      whether the encoder is frozen, so that its features are cached
+        has_frozen_encoder          whether the network has a frozen encoder, whose features are cached
+        frozen                      whether training reads only these cached features, and no pixels
+        data.level                  what one label belongs to: a ``pixel``, a ``frame``, or a ``clip`` (the video)
         candidate.least_steps       the fewest training steps with which the network is useful
         training_windows            the clips (*windows*) that are read of one training video
         read_fractions[split]       the fraction of all videos that is read for a split
         epoch_steps                 the steps of an epoch
-        costs                       the unit costs; see `medvid.planning.declared_costs`
+        costs                       ``forward_s`` per window, ``preparing_s`` and ``encoding_s`` per frame
         estimate_pass_s(f)          the seconds to score the fraction f of all videos once
     """
 
@@ -162,9 +168,11 @@ class Schedule(Workload):
     @property
     def benchmark_s(self) -> float:
         """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
-        length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
-        preparing_s = len(self.data.benchmark_cases) * length * self.costs["preparing_s"]
-        building_s = self.machine.slowness * (2 if self.has_frozen_encoder else 1)
+        has_video_labels = self.data.level == "clip"
+        frames_per_case = min(self.data.length, MAX_PREPARED_FRAMES) if has_video_labels else self.data.length
+        preparing_s = len(self.data.benchmark_cases) * frames_per_case * self.costs["preparing_s"]
+        reference_building_s = 2 if self.has_frozen_encoder else 1
+        building_s = self.machine.slowness * reference_building_s
         computing_s = 3 * self.step_s + 2 * self.costs["forward_s"] + 4 * self.costs["encoding_s"]
         if self.machine.bf16 and self.machine.device == "cpu":
             computing_s *= _BF16_BENCHMARK_FACTOR
@@ -187,15 +195,15 @@ class Schedule(Workload):
 
     @cached_property
     def scorings(self) -> dict[str, float]:
-        """For each split, the number of passes over its videos.
-
-        A linear probe needs one pass over the training videos, and one more over the validation videos.
-        """
-        if self.has_decoder:  # the baselines of such a network need no further pass over the test videos
-            probe_passes = 1 if self.has_frozen_encoder else 0
-            return {"train": probe_passes, "val": self.num_validations + 1, "test": 1}
-        has_probe = self.has_frozen_encoder and not self.frozen and self.data.level == "clip"
-        probe_passes = 1 if has_probe else 0
+        """For each split, the number of passes over its videos."""
+        if self.has_decoder:
+            return {
+                "train": 1 if self.has_frozen_encoder else 0,  # for the linear probe
+                "val": self.num_validations + 1,
+                "test": 1,  # the baselines of such a network need no further pass
+            }
+        has_linear_probe = self.has_frozen_encoder and not self.frozen and self.data.level == "clip"
+        probe_passes = 1 if has_linear_probe else 0  # it is fitted on one split, and judged on the other
         return {"train": probe_passes, "val": self.num_validations + probe_passes, "test": _TEST_PASSES}
 
     def _estimate_scoring_s(self, split: str) -> float:
@@ -250,6 +258,17 @@ class Schedule(Workload):
         return robustness_budget.count_single_frame_cases(self)
 
     @property
+    def _single_frame_ablation_s(self) -> float:
+        num_cases = min(self.num_single_frame_cases, self.test_videos)
+        return num_cases * robustness_budget.estimate_single_frame_case_s(self)
+
+    @property
+    def _robustness_s(self) -> float:
+        """The seconds to make the model robust against other scanners, and to check that it is."""
+        variants_s = self.num_variants * robustness_budget.estimate_variant_s(self)
+        return variants_s + robustness_budget.estimate_appearance_fitting_s(self) + self._robustness_check_s
+
+    @property
     def _robustness_check_s(self) -> float:
         return self.num_perturbed_cases * robustness_budget.estimate_perturbed_case_s(self)
 
@@ -282,11 +301,8 @@ class Schedule(Workload):
         """The seconds of everything except the training steps."""
         machine = self.machine
         start_s = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
-        single_frame_cases = min(self.num_single_frame_cases, self.test_videos)
-        single_frame_s = single_frame_cases * robustness_budget.estimate_single_frame_case_s(self)
-        variants_s = self.num_variants * robustness_budget.estimate_variant_s(self)
-        robustness_s = variants_s + robustness_budget.estimate_appearance_fitting_s(self) + self._robustness_check_s
-        checks_and_fits_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
+        checks_s = self._single_frame_ablation_s + self._robustness_s
+        checks_and_fits_s = checks_s + self.stage.seconds + self.decoder.seconds
         return start_s + estimate_cache_filling_s(self) + self.reading_s + checks_and_fits_s
 
     @property
@@ -296,11 +312,7 @@ class Schedule(Workload):
 
     @property
     def affordable_steps(self) -> int:
-        """The number of training steps that fit the budget.
-
-        However long the other work takes, training gets at least a sixth of the budget. If the other work alone uses up
-        the budget, so that the run will be late anyway, training gets a third.
-        """
+        """The number of training steps that fit the budget. Training always gets a minimum part of it."""
         min_training_s = self.budget_s / (_TRAINING_DIVISOR if self.can_keep_budget else _LATE_TRAINING_DIVISOR)
         return int(max(self.budget_s - self.non_training_s, min_training_s) / self.step_s)
 
@@ -314,7 +326,8 @@ class Schedule(Workload):
     @property
     def needed_minutes(self) -> float:
         """The budget that is needed to compute the candidate's features, and to train it for its minimum of steps."""
-        encoding_minutes = (self.encoding_s - self.overtime_s) / self.max_encoder_fraction / 60
+        budgeted_encoding_s = self.encoding_s - self.overtime_s  # the test's overtime needs no budget
+        encoding_minutes = budgeted_encoding_s / self.max_encoder_fraction / 60
         return max(encoding_minutes, self.training_minutes)
 
     @property
@@ -326,18 +339,22 @@ class Schedule(Workload):
     def training_minutes(self) -> float:
         """The budget, in minutes, with which `affordable_steps` would reach the candidate's ``least_steps``.
 
-        It is at most three times the duration of those steps, since an overrun budget leaves training a third.
+        Either of two budgets suffices: one that covers these steps and all other work, or one so large that a late
+        run's minimum part for training (a third) covers the steps.
         """
         steps_s = self.candidate.least_steps * self.step_s
-        return min(self.non_training_s + steps_s, _LATE_TRAINING_DIVISOR * steps_s) / 60
+        punctual_budget_s = self.non_training_s + steps_s
+        late_budget_s = _LATE_TRAINING_DIVISOR * steps_s
+        return min(punctual_budget_s, late_budget_s) / 60
 
     # The length of training.
 
     @property
     def suits_long_runs(self) -> bool:
-        """Whether training may go on for much longer than usual; see `_LONG_RUN_FACTOR`.
+        """Whether training may go on for much longer than usual.
 
-        That needs a GPU with the experimental paths enabled, masks or points, and fresh augmentation in every epoch.
+        With fresh augmentation in every epoch, masks and points keep improving for much longer. Only a GPU has the time
+        for that, and it must have the experimental paths enabled.
         """
         return self.machine.is_experimental and self.data.level == "pixel" and not self.frozen
 
@@ -376,18 +393,19 @@ class Schedule(Workload):
 
     @property
     def expected(self) -> dict[str, float]:
-        """The estimates with which the run compares its actual pace.
-
-        ``ending_s`` is the time after the last step. ``around_s`` is the time before the set-up and after the test.
-        During ``warm_up_s``, the workers fill the frame cache.
-        """
+        """The estimates with which `medvid.training.pace` compares the actual pace of the run."""
         report_s = START_S * self.machine.slowness / 2 + self._robustness_check_s
+        after_last_step_s = self.stage.seconds + self.decoder.seconds + report_s + self._estimate_scoring_s("test")
+        # The run's own clock starts after the planning, and stops before the report.
+        off_the_clock_s = self.machine.planning_s + report_s
+        # A GPU's first steps are slow, while its workers fill the frame cache.
+        warm_up_s = 0 if self.machine.device == "cpu" else 2 * (START_S + estimate_cache_filling_s(self))
         return {
             "budget_s": self.budget_s,
             "run_s": round(60 * self.minutes),
             "steps": self.steps,
             "step_s": self.step_s,
-            "ending_s": round(self.stage.seconds + self.decoder.seconds + report_s + self._estimate_scoring_s("test")),
-            "around_s": round(self.machine.planning_s + report_s),
-            "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + estimate_cache_filling_s(self))),
+            "ending_s": round(after_last_step_s),
+            "around_s": round(off_the_clock_s),
+            "warm_up_s": round(warm_up_s),
         }

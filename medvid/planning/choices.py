@@ -4,9 +4,12 @@ A plan is a list of `Choice` objects. Each has a topic, a reason for the user, a
 
     Choice("size", "128 x 160 pixels: the videos are 480 x 640, but ...", {"clip.size": (128, 160)})
 
-Most decisions have already been made by the option's `Schedule`. Each ``_describe_…`` function reads some of them, and
-returns the choice for one topic, or None if there is nothing to choose. `build_plan` collects these choices, and
-removes from them every setting that the user, the candidate or a published method has fixed.
+The *option* is a candidate network that has been fitted to the data and the machine, and its `Schedule` holds the
+numbers: sizes, steps and times. The *request* holds what the user has asked for. A *window* is a clip on which a video
+is scored. ``schedule.fixed`` are the settings that the user, the candidate or a published method has already made.
+
+There is one ``_plan_…`` function for each topic. It turns the schedule's numbers into settings and a reason, and
+returns None if the topic does not apply. `build_plan` collects the choices, and removes the fixed settings from them.
 """
 
 import math
@@ -32,6 +35,7 @@ from medvid_core.specs import Candidate, Settings
 _TOPICS_LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
 """The topics on which a plan chooses nothing for a published method."""
 
+_TOO_SLOW = "that would take too much of the budget"
 
 _LESION_CHOICE = Choice(
     "lesions",
@@ -52,7 +56,8 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
         for choice in _list_choices(request, option, whole_frame_schedule)
         if choice is not None
     ]
-    if method := request.draft.method:
+    method = request.draft.method  # a published training recipe, if the run follows one
+    if method:
         method_choice = Choice("method", f"the run follows {method.source}", {"train.method": method.name})
         # Only the user's settings count as fixed here, so the plan names the method unless the user has.
         method_choice = omit_fixed(method_choice, fixed=request.user_settings, user_settings=request.user_settings)
@@ -68,67 +73,71 @@ def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule
     data = schedule.data
     candidate = schedule.candidate
 
-    # The network's input.
+    # The network's input. A candidate may first inspect the training videos, and derive settings from them.
     yield choose_from_videos(candidate, data.training_cases, schedule.fixed, lacking=request.download_errors)
     yield option.validation
     height, width = schedule.size
     yield Choice("size", f"{height} x {width} pixels: {option.size_reason}", {"clip.size": schedule.size})
-    yield _describe_clips(schedule)
+    yield _plan_clips(schedule)
     if data.level == "clip":  # each video has one label
-        yield _describe_windows(schedule)
-    if candidate.patches or (candidate.allows_patches and schedule.patch):
-        yield _describe_patches(schedule, whole_frame_schedule)
-    yield rules.exploit_stillness(data, candidate)
-    yield _describe_augmentation(option, request.user_settings)
+        yield _plan_windows(schedule)
+    trains_on_patches = candidate.patches or (candidate.allows_patches and schedule.patch)
+    if trains_on_patches:
+        yield _plan_patches(schedule, whole_frame_schedule)
+    yield rules.exploit_stillness(data, candidate)  # for structures that do not move
+    yield _plan_augmentation(option, request.user_settings)
 
     # Training.
     is_closed_form = schedule.has_decoder and not schedule.steps  # no gradient steps, so no loss needs class weights
     if not is_closed_form:
-        yield _balance_classes(request, schedule)
-    yield _describe_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed))
-    yield _describe_batch(schedule)
+        yield _plan_class_balance(request, schedule)
+    yield _plan_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed))
+    yield _plan_batch(schedule)
 
     # What is fitted after training.
     if schedule.has_temporal_stage:
-        yield _describe_stage(schedule)
+        yield _plan_stage_training(schedule)
     if schedule.has_decoder:
-        yield _describe_decoder(schedule)
-    if rules.has_numbers(data):
-        yield _describe_shrinking(schedule)
+        yield _plan_decoder_training(schedule)
+    if rules.has_numbers(data):  # regression targets
+        yield _plan_shrinking(schedule)
     if data.has_lesions:
         yield _LESION_CHOICE
 
     # What depends on the machine.
-    yield _describe_memory(schedule)
+    yield _plan_memory(schedule)
     if data.test_fraction:
-        yield from _describe_checks(schedule)
-    yield _describe_precision(schedule)
+        yield _plan_single_frame_ablation(schedule)
+        yield _plan_robustness_check(schedule)
+    yield _plan_precision(schedule)
     if schedule.steps:
-        yield from _describe_gpu(schedule)
+        yield _plan_gpu_precision(schedule)
+        yield _plan_cudnn_tuning(schedule)
 
 
-def _describe_clips(schedule: Schedule) -> Choice:
+def _plan_clips(schedule: Schedule) -> Choice:
     """Choose the length, the stride and the sampling of the clips."""
     settings: dict[str, object] = {"clip.frames": schedule.frames, "clip.stride": schedule.stride}
     _, _, reason = schedule.shape_clip(schedule.frames)
     if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
         reason = "the network or your settings fix both numbers"
 
-    if schedule.has_fixed_clips:
+    if schedule.has_fixed_clips:  # every epoch sees the same clips, whose features are cached
         settings["clip.sampling"] = "all"
     else:
         settings |= {"clip.sampling": "random", "clip.per_case": schedule.clips_per_case}
         mixes_videos_and_stills = bool(schedule.data.still_fraction)
         if mixes_videos_and_stills:
             settings["clip.per_still"] = 1
-        if mixes_videos_and_stills and "clip.per_still" not in schedule.fixed:
-            reason += f". In each epoch, a video counts as much as {counted(schedule.clips_per_case, 'still image')}"
+            if "clip.per_still" not in schedule.fixed:
+                still_images = counted(schedule.clips_per_case, "still image")
+                reason += f". In each epoch, a video counts as much as {still_images}"
     if schedule.overlap is not None:
         settings["clip.overlap"] = schedule.overlap
     return Choice("clips", f"{counted(schedule.frames, 'frame')} at stride {schedule.stride}: {reason}", settings)
 
 
-def _describe_windows(schedule: Schedule) -> Choice:
+def _plan_windows(schedule: Schedule) -> Choice:
     """Cover each video with windows. A lack of time limits only those that training reads."""
     longest = max(schedule.data.longest, schedule.data.length)
     num_windows = math.ceil(longest / (schedule.frames * schedule.stride))
@@ -142,7 +151,7 @@ def _describe_windows(schedule: Schedule) -> Choice:
     return Choice("scoring", reason, settings)
 
 
-def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Choice:
+def _plan_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Choice:
     """Explain why training uses patches: to keep the masks' detail, or because the structures are small."""
     if not schedule.candidate.patches:
         reason = "the structures fill only a small part of the image"
@@ -159,7 +168,7 @@ def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Cho
     )
 
 
-def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choice:
+def _plan_augmentation(option: PlanOption, user_settings: Settings) -> Choice:
     if "augment.preset" in user_settings:  # it sets all other keys
         return Choice("augmentation", "augment.preset as set by you")
     schedule = option.schedule
@@ -173,19 +182,22 @@ def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choic
     )
 
 
-def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
+def _plan_class_balance(request: PlanRequest, schedule: Schedule) -> Choice | None:
     """Counter class imbalance: oversample rare classes if clips are sampled at random, or else weight the loss."""
     is_random = not schedule.has_fixed_clips and schedule.fixed.get("clip.sampling", "random") == "random"
-    if is_random and (choice := rules.sample_rare_classes(schedule.data)):
-        return choice
-    return rules.choose_class_weights(schedule.data) if _weighs_classes(request, schedule.candidate) else None
+    oversampling = rules.sample_rare_classes(schedule.data) if is_random else None
+    if oversampling:
+        return oversampling
+    if _may_set_class_weights(request, schedule.candidate):
+        return rules.choose_class_weights(schedule.data)
+    return None
 
 
-def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
+def _may_set_class_weights(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the plan may set ``loss.class_weights``.
 
-    The loss that the plan would use must have a term that takes them. If the user has named a loss, it must be a sum
-    that includes that term.
+    The loss that the plan would use must have a term that takes class weights, such as the cross-entropy. If the user
+    has named another loss, that must be a sum of terms which includes the same term.
     """
     planned_terms = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
     weighted_term = next((term for term in planned_terms if "class_weights" in term.settings), None)
@@ -197,7 +209,7 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     return is_sum(user_terms) and any(map(weighted_term.is_same_as, user_terms))
 
 
-def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
+def _plan_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
     """Choose the length of training. Early stopping counts evaluations, so with it there is one in each epoch."""
     epochs = schedule.epochs
     steps = schedule.steps
@@ -240,7 +252,8 @@ def _explain_training_length(schedule: Schedule, ends_at_fixed_step: bool) -> st
     return f"{length}, about {max(1, schedule.minutes):.0f} min in all on {hardware}: {cause}"
 
 
-def _describe_stage(schedule: Schedule) -> Choice:
+def _plan_stage_training(schedule: Schedule) -> Choice:
+    """Choose how long the temporal stage is trained, which refines the network's outputs over time."""
     stage = schedule.stage
     reason = (
         f"the temporal stage is trained after the network, for {counted(stage.steps, 'step')} on up to "
@@ -249,7 +262,8 @@ def _describe_stage(schedule: Schedule) -> Choice:
     return Choice("stage", reason, {"train.temporal_steps": stage.steps, "train.temporal_clips": stage.clips})
 
 
-def _describe_decoder(schedule: Schedule) -> Choice:
+def _plan_decoder_training(schedule: Schedule) -> Choice:
+    """Choose how long the decoder is trained, which labels the frames of a whole recording together."""
     steps = schedule.decoder.steps
     reason = (
         "a Markov chain models the order and the duration of the classes. Mamba is trained on whole recordings for "
@@ -258,14 +272,15 @@ def _describe_decoder(schedule: Schedule) -> Choice:
     return Choice("decoder", reason, {"train.temporal_steps": steps})
 
 
-def _describe_shrinking(schedule: Schedule) -> Choice:
+def _plan_shrinking(schedule: Schedule) -> Choice:
     """Turn on the shrinkage of regression outputs towards a baseline; see `medvid.fitting.shrinkage`."""
-    start = "the best model of the earlier values" if schedule.data.visit_length else "the mean of the training cases"
-    reason = f"predictions are shrunk towards {start}, except as far as the videos improve them on held-out patients"
+    is_forecast = bool(schedule.data.visit_length)
+    baseline = "the best model of the earlier values" if is_forecast else "the mean of the training cases"
+    reason = f"predictions are shrunk towards {baseline}, except as far as the videos improve them on held-out patients"
     return Choice("numbers", reason, {"train.shrink": True})
 
 
-def _describe_memory(schedule: Schedule) -> Choice | None:
+def _plan_memory(schedule: Schedule) -> Choice | None:
     """Use gradient accumulation if the whole batch would not fit into the device's memory."""
     if schedule.accumulate == 1 or not schedule.steps:
         return None
@@ -276,7 +291,7 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
     return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
 
 
-def _describe_batch(schedule: Schedule) -> Choice | None:
+def _plan_batch(schedule: Schedule) -> Choice | None:
     """Explain why the GPU's timings have led to another batch size than the default."""
     default_schedule = replace(schedule, batch_factor=1.0)
     if default_schedule.batch_size == schedule.batch_size:
@@ -290,7 +305,7 @@ def _describe_batch(schedule: Schedule) -> Choice | None:
     return Choice("batch", reason)
 
 
-def _describe_precision(schedule: Schedule) -> Choice | None:
+def _plan_precision(schedule: Schedule) -> Choice | None:
     """Choose bfloat16 for the kinds of work that the benchmark has found faster in it."""
     gains_by_setting = {}
     if schedule.training_speedup > 1 and schedule.steps:
@@ -302,47 +317,56 @@ def _describe_precision(schedule: Schedule) -> Choice | None:
     if not gains_by_setting:
         return None
     reason = f"bf16 makes {' and '.join(gains_by_setting.values())} here; scores are computed in float32"
-    # On a GPU, `_describe_gpu` makes the choice with the topic "precision", and this one concerns only the features.
+    # On a GPU, the topic "precision" belongs to `_plan_gpu_precision`, and this choice concerns only the features.
     topic = "precision" if schedule.machine.device == "cpu" else "features"
     return Choice(topic, reason, dict.fromkeys(gains_by_setting, "bf16"))
 
 
-def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
-    """Choose the precision and the kernels of a GPU's training steps."""
+def _plan_gpu_precision(schedule: Schedule) -> Choice | None:
+    """Choose half precision for a GPU's training steps, or explain why they stay in float32."""
     machine = schedule.machine
     if machine.precision == "bf16":
-        yield Choice("precision", "bf16 in training steps: this GPU supports it", {"train.precision": "bf16"})
-    elif machine.precision == "fp16":
-        yield Choice("precision", "fp16 in training steps: this GPU lacks bf16", {"train.precision": "fp16"})
-    elif machine.half_precision_error:
-        yield Choice(
-            "precision", f"float32, since a benchmark has failed in half precision: {machine.half_precision_error}"
-        )
-    elif machine.fp16:
-        yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
-    has_short_fixed_length = schedule.fixed.keys() & LENGTH_SETTINGS and schedule.minutes < TUNING_MINUTES
-    if machine.tunes_cudnn and not has_short_fixed_length:
-        reason = "cuDNN benchmarks its kernels first: the run is long enough for that to pay off"
-        yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
+        return Choice("precision", "bf16 in training steps: this GPU supports it", {"train.precision": "bf16"})
+    if machine.precision == "fp16":
+        return Choice("precision", "fp16 in training steps: this GPU lacks bf16", {"train.precision": "fp16"})
+    if machine.half_precision_error:
+        reason = f"float32, since a benchmark has failed in half precision: {machine.half_precision_error}"
+        return Choice("precision", reason)
+    if machine.fp16:  # it is supported, but was not chosen
+        return Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
+    return None
 
 
-def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
-    """Choose how many test cases get the single-frame ablation and the robustness check, within the budget."""
-    too_slow = "that would take too much of the budget"
+def _plan_cudnn_tuning(schedule: Schedule) -> Choice | None:
+    """Turn on cuDNN's autotuner if the budget is long, unless fixed settings make the run itself short."""
+    has_fixed_length = bool(schedule.fixed.keys() & LENGTH_SETTINGS)
+    is_short_run = has_fixed_length and schedule.minutes < TUNING_MINUTES
+    if is_short_run or not schedule.machine.tunes_cudnn:
+        return None
+    reason = "cuDNN benchmarks its kernels first: the run is long enough for that to pay off"
+    return Choice("kernels", reason, {"train.cudnn_benchmark": True})
+
+
+def _plan_single_frame_ablation(schedule: Schedule) -> Choice | None:
+    """Choose how many test cases are also scored with each frame alone, within the budget."""
     has_linear_probe = schedule.has_decoder and schedule.has_frozen_encoder  # it already scores single frames
-    if schedule.sees_other_frames and not has_linear_probe:
-        num_cases = schedule.num_single_frame_cases
-        if num_cases:
-            cases = "the test cases" if num_cases >= schedule.test_videos else f"{num_cases} test cases"
-            reason = f"{cases} are also scored with each frame alone, to show whether the model relies on other frames"
-        else:
-            reason = f"no case is scored with each frame alone: {too_slow}"
-        yield Choice("time", reason, {"evaluate.frames_alone": num_cases})
+    if has_linear_probe or not schedule.sees_other_frames:
+        return None
+    num_cases = schedule.num_single_frame_cases
+    if num_cases:
+        cases = "the test cases" if num_cases >= schedule.test_videos else f"{num_cases} test cases"
+        reason = f"{cases} are also scored with each frame alone, to show whether the model relies on other frames"
+    else:
+        reason = f"no case is scored with each frame alone: {_TOO_SLOW}"
+    return Choice("time", reason, {"evaluate.frames_alone": num_cases})
+
+
+def _plan_robustness_check(schedule: Schedule) -> Choice:
+    """Choose how many test cases are also scored under perturbations, within the budget."""
     num_cases = schedule.num_perturbed_cases
     if num_cases:
-        reason = (
-            f"robustness is tested on {counted(num_cases, 'test case')}, with perturbations that imitate other scanners"
-        )
+        cases = counted(num_cases, "test case")
+        reason = f"robustness is tested on {cases}, with perturbations that imitate other scanners"
     else:
-        reason = f"robustness to image perturbations is not tested: {too_slow}"
-    yield Choice("changes", reason, {"evaluate.changed_cases": num_cases})
+        reason = f"robustness to image perturbations is not tested: {_TOO_SLOW}"
+    return Choice("changes", reason, {"evaluate.changed_cases": num_cases})

@@ -5,7 +5,16 @@ settings. Counts, lengths and frame rates come from the index of the data set. F
 sample of the videos, which keeps this quick.
 
 A *case* is a video with its labels, and a *still* is a case with a single frame. Masks are *model-labelled* if a model
-has made them, and *manual* if people have.
+has made them, and *manual* if people have. The *draft* is the run's configuration before the plan is applied.
+
+The content of the test split must not influence the plan, so the statistics come from three nested sets of cases:
+
+    labelled cases     all with a target        counts and costs: the numbers of videos and patients, the mean length
+    non-test cases     without the test split   what the index says: lengths, frame rates and class counts; frame sizes
+    inspected cases    without ``test_ids``     what needs frames or masks to be read: colours, structures and landmarks
+
+The last set is narrowed in this way only if there are masks, or if a candidate network inspects the videos. It then
+also lacks the model-labelled masks.
 """
 
 import contextlib
@@ -101,7 +110,7 @@ class DatasetStatistics:
     rate: float = 0.0
     """The analysis frame rate, to which lengths and ``fps`` then refer; 0 if they refer to the recordings."""
     interval: float = 1.0
-    """n if every n-th recorded frame is analysed."""
+    """The recorded frames per analysed frame: 2 if a video of 60 fps is analysed at a `rate` of 30."""
 
     # The images.
     size: tuple[int, int]
@@ -191,55 +200,68 @@ def compute_dataset_statistics(
     Raises:
         MedvidError: the data cannot be read, or hold nothing that the model predicts.
     """
-    config = draft.config
     index = index_data(draft)
     outputs = draft.outputs(index.outputs)
-    cases = [case for case in index.cases if has_target(case, *outputs)] or list(index.cases)
-    cases.sort(key=lambda case: case.case_id)
-    non_test_cases = [case for case in cases if case.split != "test"] or cases
-    level = _find_label_level(cases, outputs)
-    splits = _compute_split_fractions(cases, draft, num_folds)
+    labelled_cases = [case for case in index.cases if has_target(case, *outputs)] or list(index.cases)
+    labelled_cases.sort(key=lambda case: case.case_id)
+    non_test_cases = [case for case in labelled_cases if case.split != "test"] or labelled_cases
+    data = _compute_basic_statistics(draft, outputs, labelled_cases, non_test_cases, num_folds)
+
+    training_cases = _select_inspectable(non_test_cases, draft, outputs, test_ids)
+    inspected_cases = training_cases or non_test_cases
+    # Each step returns a copy with one further group of fields.
+    data = replace(data, training_cases=training_cases)
+    data = _add_length_statistics(data, non_test_cases, _get_frame_step(draft))
+    data = _add_image_statistics(data, inspected_cases, draft)
+    data = _add_unlabelled_counts(data, labelled_cases, draft, index)
+    data = _add_class_statistics(data, inspected_cases)
+    data = _add_mask_statistics(data, inspected_cases, draft, index)
+    return _add_benchmark_cases(data, inspected_cases, draft)
+
+
+def _compute_basic_statistics(
+    draft: ResolvedConfig,
+    outputs: tuple[OutputSpec, ...],
+    labelled_cases: Sequence[Case],
+    non_test_cases: Sequence[Case],
+    num_folds: int,
+) -> DatasetStatistics:
+    """Return the statistics of the splits, the typical video and the amount of labels. Other fields keep defaults."""
+    config = draft.config
+    level = _find_label_level(labelled_cases, outputs)
+    splits = _compute_split_fractions(labelled_cases, draft, num_folds)
     size, aspect = _measure_frame_shape(non_test_cases) or (config.clip.size, 1.0)
     frame_step = _get_frame_step(draft)
     rates = [case.fps for case in non_test_cases if case.fps]
     lengths = _list_lengths(non_test_cases, frame_step)
     labelled_frames = _count_labelled_frames(non_test_cases, level, frame_step)
     manual_frames = _count_labelled_frames(_select_manual(non_test_cases), level, frame_step)
-
-    # The basic statistics. Each step below returns a copy with one further group of fields.
-    data = DatasetStatistics(
+    return DatasetStatistics(
+        # The task and the splits.
         outputs=outputs,
         level=level,
-        videos=len(cases),
-        patients=len(set(list_group_ids(_select_manual(cases), config.split))),
+        videos=len(labelled_cases),
+        patients=len(set(list_group_ids(_select_manual(labelled_cases), config.split))),
         test_fraction=splits.test,
         val_fraction=splits.val,
         is_val_predefined=splits.is_val_predefined,
         is_cross_validated=num_folds > 1,
+        # Lengths and the frame rate.
         length=_compute_median_length(lengths, has_masks=find_mask_output(outputs) is not None),
-        mean_length=statistics.fmean(case.frames for case in cases) / frame_step,
+        mean_length=statistics.fmean(case.frames for case in labelled_cases) / frame_step,
         fps=statistics.median(rates) / frame_step if rates else None,
-        is_evenly_spaced=not any(case.history for case in non_test_cases),
+        is_evenly_spaced=not any(case.history for case in non_test_cases),  # a history means a series of visits
+        # The images.
         size=size,
         aspect=aspect,
         is_preprocessed=config.prepares_videos,
         is_compressed=non_test_cases[0].streams["video"].reader == "video",
         has_other_streams=config.prepares_videos or any(map(_has_other_streams, non_test_cases)),
+        # The labels.
         labelled_frames=labelled_frames,
         model_labelled_frames=labelled_frames - manual_frames,
         class_counts=count_class_examples(non_test_cases, outputs),
-        training_cases=_select_inspectable(non_test_cases, draft, outputs, test_ids),
     )
-    inspected_cases = data.training_cases or non_test_cases
-    data = _add_length_statistics(data, non_test_cases, frame_step)
-    data = _add_image_statistics(data, inspected_cases, draft)
-    data = _add_unlabelled_counts(data, cases, draft, index)
-    data = _add_class_statistics(data, inspected_cases)
-    data = _add_mask_statistics(data, inspected_cases, draft, index)
-    benchmark_cases = _select_benchmark_cases(inspected_cases, draft)
-    if config.prepares_videos and level == "clip":
-        benchmark_cases = [_truncate(case, max_frames=frame_step * MAX_PREPARED_FRAMES) for case in benchmark_cases]
-    return replace(data, benchmark_cases=benchmark_cases)
 
 
 def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame_step: int) -> DatasetStatistics:
@@ -290,6 +312,7 @@ def _add_class_statistics(data: DatasetStatistics, cases: Sequence[Case]) -> Dat
     """Add the statistics of per-frame classes and of anomaly labels."""
     outputs = data.outputs
     segment_outputs = [output for output in outputs if has_segments(output)]
+    # In a cross-validation, the predefined validation cases are trained on too.
     fitted_cases = [case for case in cases if data.is_cross_validated or case.split != "val"]
     anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
     return replace(
@@ -309,7 +332,7 @@ def _add_mask_statistics(
     mask_output = find_mask_output(data.outputs)
     sample = _sample_evenly(cases)
     lesions = draft.config.train.lesions
-    if mask_output and lesions is None:
+    if mask_output and lesions is None:  # the user has not said which classes are lesions
         lesions = find_lesion_classes(mask_output, index.cases)
     return replace(
         data,
@@ -320,6 +343,15 @@ def _add_mask_statistics(
         turning_deg=max(measure_turning(sample, output) for output in data.outputs),
         point_gap=min(measure_point_gap(sample, output) for output in data.outputs),
     )
+
+
+def _add_benchmark_cases(data: DatasetStatistics, cases: Sequence[Case], draft: ResolvedConfig) -> DatasetStatistics:
+    """Add the cases for the benchmark. If each video has one label, only its beginning is preprocessed."""
+    benchmark_cases = _select_benchmark_cases(cases, draft)
+    if data.is_preprocessed and data.level == "clip":
+        max_frames = _get_frame_step(draft) * MAX_PREPARED_FRAMES
+        benchmark_cases = [_truncate(case, max_frames) for case in benchmark_cases]
+    return replace(data, benchmark_cases=benchmark_cases)
 
 
 def _find_label_level(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> str:
@@ -404,15 +436,20 @@ def _compute_split_fractions(cases: Sequence[Case], draft: ResolvedConfig, num_f
     """Return the sizes of the splits: from the data if these predefine them, or else from the settings."""
     split = draft.config.split
     has_split_file = bool(split.file)
+    is_cross_validated = num_folds > 1
     if not has_predefined_splits(cases):
-        test = 1 / num_folds if num_folds > 1 else split.test
+        test = 1 / num_folds if is_cross_validated else split.test
         return _SplitFractions(test, split.val, is_val_predefined=has_split_file)
-    test = sum(case.split == "test" for case in cases) / len(cases)
-    val = sum(case.split == "val" for case in cases) / len(cases)
-    default_val = split.val * (1 - test)
-    if num_folds > 1:  # one fold of the other cases is held out too
-        return _SplitFractions(test + (1 - test) / num_folds, default_val, is_val_predefined=has_split_file)
-    return _SplitFractions(test, val or default_val, is_val_predefined=bool(val) or has_split_file)
+
+    predefined_test = sum(case.split == "test" for case in cases) / len(cases)
+    predefined_val = sum(case.split == "val" for case in cases) / len(cases)
+    non_test = 1 - predefined_test
+    drawn_val = split.val * non_test  # if the validation cases are drawn from the non-test cases
+    if is_cross_validated:  # one fold of the non-test cases is held out too
+        return _SplitFractions(predefined_test + non_test / num_folds, drawn_val, is_val_predefined=has_split_file)
+    if predefined_val:
+        return _SplitFractions(predefined_test, predefined_val, is_val_predefined=True)
+    return _SplitFractions(predefined_test, drawn_val, is_val_predefined=has_split_file)
 
 
 def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:

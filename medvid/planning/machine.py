@@ -1,4 +1,14 @@
-"""The hardware as the planner sees it, and the benchmark timings that correct the candidates' declared costs."""
+"""The hardware as the planner sees it, and the benchmark timings that correct the planner's estimates.
+
+A *cost* is a time or an amount of memory per unit of work, with a name such as ``training_s`` (seconds per clip). It is
+first *declared*: estimated from what a candidate network says about itself. A benchmark then *measures* it for a few
+networks and batch shapes, and each such result is a *timing*. The most similar timing corrects any other estimate:
+
+    timing of a ResNet-18     training_s declared 0.2, measured 0.3
+    estimate for a ResNet-50  training_s declared 0.6, corrected 0.6 * 0.3 / 0.2 = 0.9
+
+Precisions are named as in Accelerate: ``bf16``, ``fp16``, and ``no`` for float32.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -59,13 +69,15 @@ class BenchmarkTiming:
 def find_nearest_timing(
     timings: Sequence[BenchmarkTiming], network: str, name: str, declared: float
 ) -> BenchmarkTiming | None:
-    """Return the most similar timing of a cost: of the same network if possible, and with a similar declared value."""
-    measured = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
-    if not measured or not declared:
+    """Return the timing that is most similar to a cost with this name and declared value; None if none has measured it.
+
+    Timings of the same network are preferred, then those with the closest declared value (by ratio), then the latest.
+    """
+    usable = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
+    if not usable or not declared:
         return None
-    return min(
-        measured, key=lambda timing: (timing.network != network, abs(math.log(timing.declared[name] / declared)))
-    )
+    of_same_network = [timing for timing in usable if timing.network == network]
+    return min(of_same_network or usable, key=lambda timing: abs(math.log(timing.declared[name] / declared)))
 
 
 def correct_cost(timings: Sequence[BenchmarkTiming], network: str, name: str, declared: float) -> float:
@@ -76,32 +88,38 @@ def correct_cost(timings: Sequence[BenchmarkTiming], network: str, name: str, de
 
 def _is_fp16_slower(timings: Sequence[BenchmarkTiming]) -> bool:
     """Whether the same step was clearly faster in float32. At a similar speed, fp16 is better: it saves memory."""
-    seconds = {
-        (timing.network, timing.batch, timing.precision): timing.measured.get("training_s", math.inf)
+    fp16_seconds = _collect_training_seconds(timings, precision="fp16")
+    float32_seconds = _collect_training_seconds(timings, precision="no")
+    timed_in_both = fp16_seconds.keys() & float32_seconds.keys()
+    return any(_MIN_SPEEDUP * float32_seconds[step] < fp16_seconds[step] for step in timed_in_both)
+
+
+def _collect_training_seconds(timings: Sequence[BenchmarkTiming], precision: str) -> dict[tuple[str, str], float]:
+    """Return the latest ``training_s`` in one precision, by network and batch shape; infinite if it is missing."""
+    return {
+        (timing.network, timing.batch): timing.measured.get("training_s", math.inf)
         for timing in timings
+        if timing.precision == precision
     }
-    return any(
-        _MIN_SPEEDUP * seconds.get((network, batch, "no"), math.inf) < half_s
-        for (network, batch, precision), half_s in seconds.items()
-        if precision == "fp16"
-    )
 
 
 def find_bf16_speedup(timings: Sequence[BenchmarkTiming], network: str, work: str, declared: float) -> float:
     """Return the speed-up of bfloat16 at ``training`` or ``encoding``; 1 unless one was measured for this network."""
-    measured = [
-        timing for timing in reversed(timings) if timing.network == network and f"{work}_bf16_s" in timing.measured
-    ]
-    if not measured:
+    float32_cost = f"{work}_s"
+    bf16_cost = f"{work}_bf16_s"
+    usable = [timing for timing in reversed(timings) if timing.network == network and bf16_cost in timing.measured]
+    if not usable:
         return 1.0
-    nearest = min(measured, key=lambda timing: abs(timing.declared[f"{work}_s"] - declared))
-    speedup = nearest.measured[f"{work}_s"] / nearest.measured[f"{work}_bf16_s"]
+    nearest = min(usable, key=lambda timing: abs(timing.declared[float32_cost] - declared))
+    speedup = nearest.measured[float32_cost] / nearest.measured[bf16_cost]
     return speedup if speedup >= _MIN_SPEEDUP else 1.0
 
 
 def round_coarsely(value: float) -> float:
     """Round to steps of 9 %, so that a little noise seldom changes the plan."""
-    return float(f"{2 ** (round(8 * math.log2(max(value, 1e-9))) / 8):.3g}")
+    steps_per_doubling = 8  # 2 ** (1 / 8) is 1.09
+    exponent = round(steps_per_doubling * math.log2(max(value, 1e-9))) / steps_per_doubling
+    return float(f"{2**exponent:.3g}")
 
 
 class _ProcessLimits(NamedTuple):
@@ -115,6 +133,12 @@ class _ProcessLimits(NamedTuple):
     host_cores: float
     host_memory: float
     shared_memory: float
+
+
+def _find_weakest(all_limits: Sequence[_ProcessLimits]) -> _ProcessLimits:
+    """Return the minimum of each field over the processes. A flag is true only if it is true for all."""
+    values_by_field = zip(*all_limits, strict=True)
+    return _ProcessLimits(*map(min, values_by_field))
 
 
 def _detect_limits(device: torch.device) -> _ProcessLimits:
@@ -210,10 +234,10 @@ class Machine:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
         if self.device == "cpu":
             return self.processes
-        share = self.host_resources or HostResources(self.cores / self.processes, math.inf)
+        per_process = self.host_resources or HostResources(cores=self.cores / self.processes, memory=math.inf)
         if workers is None:
-            workers = share.choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels)
-        return self.processes * max(1, min(workers, int(share.cores)))
+            workers = per_process.choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels)
+        return self.processes * max(1, min(workers, int(per_process.cores)))
 
     @staticmethod
     def detect(accelerator: Accelerator, minutes: float | None) -> Machine:
@@ -221,8 +245,7 @@ class Machine:
         device = accelerator.device.type if accelerator.device.type in DEFAULT_MINUTES else "cuda"
         limits = _detect_limits(accelerator.device)
         if accelerator.num_processes > 1:
-            all_limits = accelerator.gather_objects(limits)
-            limits = _ProcessLimits(*map(min, zip(*all_limits, strict=True)))
+            limits = _find_weakest(accelerator.gather_objects(limits))
         minutes = minutes or DEFAULT_MINUTES[device]
         return Machine(
             device=device,

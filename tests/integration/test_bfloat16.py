@@ -172,7 +172,7 @@ def test_a_run_reports_the_scores_of_float32(medvid, tmp_path):
 @pytest.mark.parametrize("command", [("train",), ("cv", "--folds", 2, "--resamples", 100)], ids=["train", "cv"])
 def test_a_planned_run_on_another_processor_says_what_to_type(medvid, refused, vtus, tmp_path, monkeypatch, command):
     plan_bfloat16 = Choice("precision", "as if timed", {"train.precision": "bf16"})
-    monkeypatch.setattr(choices, "_describe_precision", lambda schedule: plan_bfloat16)
+    monkeypatch.setattr(choices, "_plan_precision", lambda schedule: plan_bfloat16)
     monkeypatch.setattr(_precision, "has_bfloat16", lambda device: True)
     small = ("preset=auto", "model.encoder=test_resnet", "--weights", "random", "evaluate.changed_cases=0", *SHORT[1:])
     words = (*command, "--model", "unet", "--data", vtus(), *small, "--out", out := tmp_path / "out")
