@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 
 from medvid.measuring.reasons import Reason
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Array, Floats
 
 MASK_NOISE_PERCENT = 5
 """By how many percent the volume of a motionless heart can vary, merely because its masks differ between frames."""
@@ -219,8 +219,8 @@ def _starts_on_plateau(curve: Floats, max_slope_fraction: float, num_standard_er
 class _Descent(NamedTuple):
     """How far a limb falls per frame (positive downwards), and the standard errors of a level and the first slope."""
 
-    slopes: Floats
-    level_error: float
+    slopes: Array
+    level_error: float | np.floating
     first_slope_error: float
 
 

@@ -6,6 +6,10 @@ cannot be measured is still listed, with the reason in its ``withheld``.
 
 Values are averaged over all beats of a video. A study with a two- and a four-chamber view also gets biplane values,
 from `Heartbeat.join_videos`.
+
+ED is end diastole and ES end systole; ``edv`` and ``esv`` are the volumes there, and ``ef`` is the ejection fraction.
+Volumes come from Simpson's method of discs. The *discs* of a beat are an array [2,DISCS+1]: one row for ED and one for
+ES, each with the diameters of the discs followed by the length of the long axis.
 """
 
 import functools
@@ -26,31 +30,32 @@ from medvid_core import Event, Measurements, PredictedMasks, Value
 from medvid_core.arrays import Floats
 
 _NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. It is not speckle tracking."
+
+# Templates: values without their number, which is filled in with `replace`. A value whose title is then removed appears
+# only in tables, and not on the pages of a report.
 _STRAIN = Value(
     "longitudinal_strain", unit="%", title="Longitudinal strain", decimals=0, caveats=[_NOT_SPECKLE_TRACKING]
 )
-"""This and the next two are templates: a `Value` without its number, which is filled in with ``replace``."""
 _HEART_RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
 _ATRIAL_VOLUME = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
+
+# The warnings about a heart rate, each after its limit.
+_SLOW_MOTION_BPM = 30
 _SLOW_MOTION_WARNING = (
     "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
 )
+_MAX_INTERVAL_RATIO = 1.7  # the longest interval between beats, over the shortest
 _IRREGULAR_WARNING = (
     "One interval between beats is far longer than another: the rhythm is irregular, or a weak beat was not seen."
 )
-_LOW_RATE_WARNING = (
-    "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
-)
+_MIN_EF_RATIO = 0.25  # the ejection fraction of the weakest beat, over that of the strongest
 _WEAK_BEATS_WARNING = (
     "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
 )
-
-_SLOW_MOTION_BPM = 30
 _LOW_RATE_BPM = 50
-_MAX_INTERVAL_RATIO = 1.7
-_MIN_EF_RATIO = 0.25
-"""The limits of these warnings. The ratios compare the longest interval with the shortest, and the weakest beat with
-the strongest."""
+_LOW_RATE_WARNING = (
+    "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
+)
 
 SUMMARY = "Left ventricle: ejection fraction"
 """The beginning of the sentence that summarises the values."""
@@ -87,6 +92,7 @@ class Heartbeat(Event):
     @property
     def row(self) -> dict[str, Any]:
         """Its row of the table."""
+        # A single view serves as both planes of the biplane formula.
         edv, esv = (compute_volume_ml(discs, discs) for discs in self.discs)
         row = {
             "end_diastole_frame": self.start_frame,
@@ -107,10 +113,14 @@ class Heartbeat(Event):
     @staticmethod
     def join_videos(videos: Sequence[Sequence[Heartbeat]]) -> Measurements:
         """Return the biplane values of a study, given the beats of each video; nothing unless it has both views."""
-        usable = [beats for beats in videos if beats[0].in_mm]
-        discs = [summarise_beats(beats) for beats in usable]
-        pair = pair_views([beats[0].view for beats in usable], [view_discs[0, NUM_DISCS] for view_discs in discs])
-        return join_views(*(discs[index] for index in pair)) if pair else Measurements()
+        calibrated_videos = [beats for beats in videos if beats[0].in_mm]
+        discs_by_video = [summarise_beats(beats) for beats in calibrated_videos]
+        views = [beats[0].view for beats in calibrated_videos]
+        pair = pair_views(views, lengths=[_get_long_axis_at_ed(discs) for discs in discs_by_video])
+        if not pair:
+            return Measurements()
+        two_chamber, four_chamber = pair
+        return join_views(discs_by_video[two_chamber], discs_by_video[four_chamber])
 
 
 def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Measurements:
@@ -118,27 +128,39 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
     cavity_label = find_class(masks.output, "lv")
     if cavity_label is None:
         return Measurements()
-    case = masks.case
-    masks = replace(masks, read=functools.lru_cache(2)(masks.read))
+    masks = replace(masks, read=functools.lru_cache(maxsize=2)(masks.read))
     ventricle = gate.measure_cavity(
-        case, masks.read, cavity_label, masks.doubt, masks.quality, masks.output, map_frames
+        masks.case, masks.read, cavity_label, masks.doubt, masks.quality, masks.output, map_frames
     )
+    if ventricle.function.ef.reason:
+        return _withhold_all(ventricle.function)
+    return _collect_measurements(masks, cavity_label, ventricle)
+
+
+def _withhold_all(function: VentricularFunction) -> Measurements:
+    """Return the result without an ejection fraction. The other values need the same beats, and share its reason."""
+    ef, edv, esv = _make_function_values(function)
+    others = [replace(template, title="", withheld=ef.withheld) for template in (_HEART_RATE, _STRAIN, _ATRIAL_VOLUME)]
+    return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
+
+
+def _collect_measurements(
+    masks: PredictedMasks, cavity_label: int, ventricle: gate.VentricleMeasurement
+) -> Measurements:
+    """Return all values, beats and findings of a video whose ejection fraction could be measured."""
     ef, edv, esv = _make_function_values(ventricle.function)
-    if ef.withheld:  # the other values need the same beats, so they are withheld for the same reason
-        withheld_values = [
-            replace(template, title="", withheld=ef.withheld) for template in (_HEART_RATE, _STRAIN, _ATRIAL_VOLUME)
-        ]
-        return Measurements([ef, edv, esv, *withheld_values], findings=[f"No ejection fraction: {ef.withheld}."])
     beats = _list_beats(masks, cavity_label, ventricle)
-    ed_frame, es_frame = map(int, ventricle.beat.frames)
-    caveats = ventricle.list_caveats(case)
+    detection = ventricle.beat  # all beats of the video; its frames are those of the most typical one
+    ed_frame, es_frame = map(int, detection.frames)
+
+    caveats = ventricle.list_caveats(masks.case)
     caution = ventricle.function.caution
     ef = replace(ef, frames=[ed_frame, es_frame], caution=caution, caveats=caveats)
     edv = replace(edv, frames=[ed_frame], caution=caution, caveats=caveats)
     esv = replace(esv, frames=[es_frame], caution=caution, caveats=caveats)
-    volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
-    summary = f"{SUMMARY} {ef.describe()}{volumes}."
-    ef, variability = _add_beat_variability(ef, ventricle.beat.ejection_fractions)
+    summary = _write_summary(ef, edv, esv)
+
+    ef, variability = _add_beat_variability(ef, detection.ejection_fractions)
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
     values = [
         ef,
@@ -147,11 +169,16 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
         Value("end_diastole_frame", ed_frame),
         Value("end_systole_frame", es_frame),
         *variability,
-        _measure_rate(beats, ventricle.beat),
+        _measure_rate(beats, detection),
         replace(_STRAIN, value=strain),
         *_measure_atrium(masks, ventricle),
     ]
     return Measurements(values, beats, findings=[summary, *caveats])
+
+
+def _write_summary(ef: Value, edv: Value, esv: Value) -> str:
+    volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
+    return f"{SUMMARY} {ef.describe()}{volumes}."
 
 
 def _add_beat_variability(ef: Value, ef_per_beat: Sequence[float]) -> tuple[Value, list[Value]]:
@@ -238,7 +265,7 @@ def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement)
         return []
     frames = [int(es_frame) for (_, es_frame), _ in ventricle.beat.per_beat]
     template = replace(_ATRIAL_VOLUME, frames=frames)
-    reason_by_frame = masks.quality.classes[atrium_label - 1].doubts if masks.quality and masks.quality.classes else ()
+    reason_by_frame = _get_mask_doubts(masks, atrium_label)
     measurements = [
         measure_atrium(masks.read(frame), masks.output, ventricle.pixel, ventricle.get_surroundings(frame))
         for frame in frames
@@ -250,9 +277,22 @@ def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement)
         *(fault for _, fault in measurements),  # an outline cannot be measured
         reading.reason,  # the volume is implausible
     ]
-    if reason := next(filter(None, reasons), ""):
-        return [replace(template, withheld=reason)]
+    for reason in reasons:
+        if reason:
+            return [replace(template, withheld=reason)]
     return [replace(template, value=round(reading.value, 1))]
+
+
+def _get_mask_doubts(masks: PredictedMasks, label: int) -> Sequence[str]:
+    """Return for each frame why the mask of a class is unreliable, if it is; nothing without an estimate of quality."""
+    if not masks.quality or not masks.quality.classes:
+        return ()
+    return masks.quality.classes[label - 1].doubts  # the background, label 0, has no entry
+
+
+def _get_long_axis_at_ed(discs: Floats) -> float:
+    length: float = discs[0, NUM_DISCS]
+    return length
 
 
 def summarise_beats(events: Sequence[Event]) -> Floats:
@@ -265,13 +305,16 @@ def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
 
     Of several videos of a view, the one with the longest axis is the least foreshortened.
     """
-    longest = {views[index]: int(index) for index in np.argsort(lengths, kind="stable")}
-    return [longest[view] for view in BIPLANE_VIEWS] if longest.keys() >= {*BIPLANE_VIEWS} else []
+    shortest_first = np.argsort(lengths, kind="stable")
+    longest_by_view = {views[index]: int(index) for index in shortest_first}  # a longer one overwrites a shorter one
+    if not all(view in longest_by_view for view in BIPLANE_VIEWS):
+        return []
+    return [longest_by_view[view] for view in BIPLANE_VIEWS]
 
 
 def join_views(first_view: Floats, second_view: Floats) -> Measurements:
     """Return the biplane values from the discs [2,DISCS+1], in mm, of a two- and a four-chamber view."""
-    short, long = sorted((first_view[0, NUM_DISCS], second_view[0, NUM_DISCS]))
+    short, long = sorted((_get_long_axis_at_ed(first_view), _get_long_axis_at_ed(second_view)))
     function = validate_discs(first_view, second_view, in_mm=True)
     caution = function.caution
     if short < (1 - _MAX_LONG_AXIS_DIFFERENCE) * long:

@@ -21,12 +21,15 @@ if TYPE_CHECKING:
 LESION_METRICS = ("dice-present", "lesions-found", "empty-frames-marked", "false-alarms-a-minute")
 
 _LATERALITY = re.compile(r"(left|right|sinist|dext)\w*|[lr]t?|sin|dex", re.IGNORECASE)
+"""A word for a side of the body, such as ``left``, ``L``, ``Rt`` or ``sinister``."""
 
 _LESION = re.compile(
     r"(lesion|tumou?r|mass|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malign\w*)s?"
     r"|(neo|hyper|dys)plas\w+"
 )
-_NOT_A_LESION = {"no", "not", "normal", "healthy", "stroma"}
+"""A word for a lesion, such as ``polyps``, ``adenoma`` or ``dysplastic``."""
+
+_NOT_A_LESION = {"no", "not", "normal", "healthy", "stroma"}  # stroma merely ends in -oma
 _ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
 _ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
 _ORGANS |= {"atrium", "heart", "ventricle"}
@@ -130,7 +133,10 @@ TERMS = tuple(
 
 def fold_name(name: str) -> str:
     """Return a name without case, and without spaces, ``_``, ``.`` and ``-`` between words; ``-1`` and ``1-2`` stay."""
-    return re.sub(r"(?<=[^\W\d_])[\s_.-]+(?=\w)|(?<=\d)[\s_-]+(?=[^\W\d_])", "", name.strip().casefold())
+    letter = r"[^\W\d_]"
+    after_letter = rf"(?<={letter})[\s_.-]+(?=\w)"  # as in lv_endo or grade-2
+    between_digit_and_letter = rf"(?<=\d)[\s_-]+(?={letter})"  # as in 4-chamber
+    return re.sub(f"{after_letter}|{between_digit_and_letter}", "", name.strip().casefold())
 
 
 _BY_NAME = {fold_name(name): entry for entry in TERMS for name in (entry.name, entry.meaning, *entry.aliases)}
@@ -150,9 +156,12 @@ def find_term(name: str, kind: Kind | None = None) -> Term | None:
 def has_laterality(outputs: Iterable[OutputSpec]) -> bool:
     """Return whether an output or class is named left or right. Heart chambers do not count: they are not symmetric."""
     names = [name for output in outputs for name in (output.name, *output.classes) if not find_term(name)]
-    return any(
-        _LATERALITY.fullmatch(word) for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
-    )
+    return any(_LATERALITY.fullmatch(word) for name in names for word in _split_words(name))
+
+
+def _split_words(name: str) -> list[str]:
+    """Split a name at anything but letters, and at capitals: ``LKidney_upper`` gives L, Kidney and upper."""
+    return re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
 
 
 def is_lesion_name(name: str) -> bool:
@@ -177,18 +186,28 @@ def is_organ_name(name: str) -> bool:
 
 def is_ejection_fraction_name(name: str) -> bool:
     """Whether a number is an ejection fraction, as ``LVEF``, ``next_ef`` and ``ef_biplane`` are."""
-    pattern = r"(?i:(?<![a-z])([lr]v)?ef(?![a-z])|ejection.?fraction)|(?<![A-Z])([LR]V)?EF(?![A-Z])"
-    return bool(re.search(pattern, name)) and not re.search("delta|change|diff", name.lower())
+    as_own_word = r"(?i:(?<![a-z])([lr]v)?ef(?![a-z]))"  # lvef or next_ef, but not left
+    in_camel_case = r"(?<![A-Z])([LR]V)?EF(?![A-Z])"  # biplaneEF
+    spelt_out = r"(?i:ejection.?fraction)"
+    mentions_ef = any(re.search(pattern, name) for pattern in (as_own_word, in_camel_case, spelt_out))
+    is_difference = re.search("delta|change|diff", name.lower())
+    return mentions_ef and not is_difference
 
 
 def rate_health(name: str) -> int:
-    """Return how clearly a class is named as the absence of a finding, from 0 for ``polyp`` to 3 for ``normal``."""
-    words = " ".join(re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
-    if _HEALTHY.fullmatch(words) or words in _ABSENT:
+    """Return how clearly a class is named as the absence of a finding.
+
+    The ratings are 3 for ``normal`` or ``negative``, 2 for ``no_polyp`` or ``normal_mucosa``, 1 for ``benign_nodule``,
+    and 0 for ``polyp`` or ``not_normal``.
+    """
+    phrase = " ".join(_split_words(name)).lower()
+    if _HEALTHY.fullmatch(phrase) or phrase in _ABSENT:
         return 3
-    if bool(_NEGATION.match(words)) != bool(_HEALTHY.search(words)):  # "not normal" is a finding
+    is_negated = bool(_NEGATION.match(phrase))
+    mentions_health = bool(_HEALTHY.search(phrase))
+    if is_negated != mentions_health:  # the two cancel out, as in "not normal"
         return 2
-    return int("benign" in words.split())
+    return 1 if "benign" in phrase.split() else 0
 
 
 def find_normal(classes: Iterable[str]) -> int:
@@ -200,6 +219,11 @@ def find_normal(classes: Iterable[str]) -> int:
 def find_background(classes: Iterable[str]) -> int:
     """Return the index of the frame class that means "no event"; -1 if there is none."""
     names = list(classes)
-    names = names if "background" in names else list(map(fold_name, names))
-    background = "absent" if sorted(names) == ["absent", "present"] else "background"
-    return names.index(background) if background in names else -1
+    if "background" in names:  # the exact spelling comes first
+        return names.index("background")
+    folded_names = list(map(fold_name, names))
+    if "background" in folded_names:
+        return folded_names.index("background")
+    if sorted(folded_names) == ["absent", "present"]:
+        return folded_names.index("absent")
+    return -1

@@ -4,6 +4,10 @@ FFmpeg skips what it cannot parse and goes on, so that later frames silently get
 prove nothing, because recorders drop frames too. But a container is a chain of blocks, each of which gives the offset
 of the next: a hole breaks the chain, and a dropped frame does not.
 
+A walk ends in one of two ways. If the chain breaks, `classify_break` searches the rest of the file for the pattern
+of a block, to tell a hole from harmless trailing bytes. If the chain reaches the end, `classify_end` tells whether the
+last block is complete.
+
 There is one checker per container format. Each takes the open file and its size. Byte offsets and bit masks are those
 of the specification that its docstring cites. `medvid.media.containers` calls `check_integrity`, and raises the errors.
 The longer checkers are in `medvid.media.damage_matroska` and `medvid.media.damage_mpeg`.
@@ -74,18 +78,23 @@ def _check_gif(file: BinaryIO, size: int) -> Integrity:
     screen_flags = read_at(file, 10, 1)[0]
     offset = _GIF_HEADER_BYTES + _count_palette_bytes(screen_flags)
     while (head := read_at(file, offset, _GIF_IMAGE_HEADER_BYTES))[0] in b"!,":
-        if head.startswith(b"!"):
-            file.seek(offset + _GIF_EXTENSION_HEADER_BYTES)
-        else:
-            image_flags = head[9]
-            file.seek(offset + _GIF_IMAGE_HEADER_BYTES + _count_palette_bytes(image_flags))
-        # Skip the sub-blocks: each begins with its length, and a length of 0 ends them.
-        while length := file.read(1)[0]:
-            file.seek(length, os.SEEK_CUR)
-        offset = file.tell()
+        offset = _find_gif_block_end(file, offset, head)
     # If another frame follows, the ";" was not the trailer.
     has_trailer = head.lstrip(b"\0").startswith(b";") and not contains_pattern(file, offset, size, _GIF_FRAME_START)
     return Integrity.WHOLE if has_trailer else Integrity.HOLE
+
+
+def _find_gif_block_end(file: BinaryIO, offset: int, head: bytes) -> int:
+    """Return the offset after the extension or image block that begins at ``offset`` with the bytes ``head``."""
+    if head.startswith(b"!"):
+        file.seek(offset + _GIF_EXTENSION_HEADER_BYTES)
+    else:
+        image_flags = head[9]
+        file.seek(offset + _GIF_IMAGE_HEADER_BYTES + _count_palette_bytes(image_flags))
+    # Skip the sub-blocks: each begins with its length, and a length of 0 ends them.
+    while length := file.read(1)[0]:
+        file.seek(length, os.SEEK_CUR)
+    return file.tell()
 
 
 def _count_palette_bytes(flags: int) -> int:
@@ -95,7 +104,11 @@ def _count_palette_bytes(flags: int) -> int:
 
 
 def _check_fragmented_mp4(file: BinaryIO, size: int) -> Integrity:
-    """Walk the top-level boxes. Only fragmented MP4 files lack a table of all frames. ISO 14496-12, 4.2 and 8.8."""
+    """Walk the top-level boxes. Only fragmented MP4 files lack a table of all frames. ISO 14496-12, 4.2 and 8.8.
+
+    A box begins with its length (4 bytes) and its name (4 bytes). A fragment is a box ``moof``, which lists some
+    frames, followed by a box ``mdat`` with their data.
+    """
     offset = 0
     is_fragmented = False
     while offset + 8 <= size:
@@ -123,42 +136,76 @@ def _classify_invalid_box(file: BinaryIO, offset: int, size: int, is_after_fragm
     return Integrity.WHOLE
 
 
+_RIFF_CHUNK_HEADER_BYTES = 8
+_RIFF_LIST_HEADER_BYTES = 12
+
+
 def _check_avi(file: BinaryIO, size: int) -> Integrity:
-    """Walk the RIFF chunks, each a name and a length. Lists hold chunks, and the frames are in the lists ``movi``."""
+    """Walk the RIFF chunks. Lists hold further chunks, and the frames are in the lists of the kind ``movi``.
+
+    Fields, with their sizes in bytes::
+
+        chunk    name 4, length 4, data, and a padding byte if the length is odd
+        list     "RIFF" or "LIST" 4, length 4, kind 4, chunks
+    """
     offset = 0
-    frames_end = 0  # the end of the latest list of frames
-    while offset + 12 <= size:
-        name, length, kind = struct.unpack("<4sI4s", read_at(file, offset, 12))
-        if not _FOURCC.fullmatch(name):
-            # The chain breaks here. That is harmless after the list of frames, but not before it or inside it.
-            return Integrity.WHOLE if 0 < frames_end <= offset else Integrity.HOLE
+    frames_end = 0  # the end of the latest list of frames; 0 before the first
+    while offset + _RIFF_LIST_HEADER_BYTES <= size:
+        name, length, kind = struct.unpack("<4sI4s", read_at(file, offset, _RIFF_LIST_HEADER_BYTES))
+        if not _FOURCC.fullmatch(name):  # the chain breaks here
+            is_after_frames = 0 < frames_end <= offset
+            return Integrity.WHOLE if is_after_frames else Integrity.HOLE
+        chunk_end = offset + _RIFF_CHUNK_HEADER_BYTES + length
         if kind == b"movi" and name == b"LIST":
-            frames_end = offset + 8 + length
-        should_descend = name == b"RIFF" or (name == b"LIST" and kind in (b"movi", b"rec "))
-        offset += 12 if should_descend else 8 + length + length % 2
-    return classify_end(offset - 1, size) if frames_end > size else Integrity.WHOLE  # 1: a padding byte may be missing
+            frames_end = chunk_end
+        may_hold_frames = name == b"RIFF" or (name == b"LIST" and kind in (b"movi", b"rec "))
+        if may_hold_frames:
+            offset += _RIFF_LIST_HEADER_BYTES  # step into the list
+        else:
+            offset = chunk_end + length % 2
+    if frames_end <= size:
+        return Integrity.WHOLE
+    return classify_end(offset - 1, size)  # the last padding byte may be missing
+
+
+_FLV_TAG_HEADER_BYTES = 11
+_FLV_BACK_POINTER_BYTES = 4
+_FLV_TAG_TYPES = (8, 9, 15, 18)  # audio, video, and two kinds of script data
+_FLV_TAG_PATTERN = b"\0...[\x08\x09].{6}\0{4}"  # a back pointer, and the header of an audio or video tag
 
 
 def _check_flv(file: BinaryIO, size: int) -> Integrity:
-    """Walk the tags of audio, video or script data, each followed by its length. Flash Video 10.1, annex E."""
-    offset = int.from_bytes(read_at(file, 5, 4)) + 4  # after the header, which states its size, and a length of 0
+    """Walk the tags, which hold audio, video or script data. Flash Video 10.1, annex E.
+
+    A *back pointer* with the size of the previous tag separates the tags. Fields, with their sizes in bytes::
+
+        file    "FLV" 3, version 1, flags 1, header size 4, back pointer 4, tags
+        tag     type 1, data size 3, timestamp 4, stream id 3 (always 0), data, back pointer 4
+    """
+    file_header_bytes = int.from_bytes(read_at(file, 5, 4))
+    offset = file_header_bytes + _FLV_BACK_POINTER_BYTES
     while offset < size:
-        head = read_at(file, offset, 11)
-        tag_type = head[0] & 0x1F  # 8 is audio, 9 video, 15 and 18 script data
-        stream_id = head[8:]  # always 0
-        if tag_type not in (8, 9, 15, 18) or any(stream_id):
-            tag_pattern = b"\0...[\x08\x09].{6}\0{4}"  # the length of one tag, and the header of the next
-            return classify_break(file, offset, size, tag_pattern)
+        head = read_at(file, offset, _FLV_TAG_HEADER_BYTES)
+        tag_type = head[0] & 0x1F
+        stream_id = head[8:]
+        if tag_type not in _FLV_TAG_TYPES or any(stream_id):
+            return classify_break(file, offset, size, _FLV_TAG_PATTERN)
         data_bytes = int.from_bytes(head[1:4])
-        offset += 11 + data_bytes + 4  # the header, the data, and the length
-    return classify_end(offset - 4, size)  # the length after the last tag may be missing
+        offset += _FLV_TAG_HEADER_BYTES + data_bytes + _FLV_BACK_POINTER_BYTES
+    return classify_end(offset - _FLV_BACK_POINTER_BYTES, size)  # the last back pointer may be missing
 
 
 _OGG_HEADER_BYTES = 27
 
 
 def _check_ogg(file: BinaryIO, size: int) -> Integrity:
-    """Check the page numbers and checksums of each stream. RFC 3533, part 6."""
+    """Check the page numbers and checksums of each stream. RFC 3533, part 6.
+
+    The fields of a page, with their sizes in bytes::
+
+        "OggS" 4, version 1, flags 1, position 8, stream 4, page number 4, checksum 4, number of segments 1,
+        one byte with the length of each segment, the segments
+    """
     offset = 0
     last_page_by_stream: dict[int, int] = {}
     while offset < size:
@@ -198,6 +245,7 @@ def _check_asf(file: BinaryIO, size: int) -> Integrity:
     properties_offset = head.find(_ASF_FILE_PROPERTIES_GUID)
     if properties_offset < 0:
         return Integrity.WHOLE
+    # The File Properties Object has the packet count at byte 56, then three times of 8 bytes, the flags and the size.
     num_packets, flags, packet_size = struct.unpack_from("<Q24xII", head, properties_offset + 56)
     start = header_size + 50  # the first packet follows the 50-byte header of the Data Object
     is_broadcast = flags & 1  # its packet count is invalid

@@ -13,6 +13,11 @@ The steps for one video:
 3. Search single frames in the same way for transient text, which only some frames show.
 4. Black out each line's box: static text in all frames, and transient text in the frames that match its template.
 
+Terms:
+    contrast: the top-hat transform of a grey image: by how much each pixel is brighter than its close surroundings.
+    strokes: the mask of the pixels with a high contrast, which may be parts of letters.
+    clutter: the mean contrast just above and below a word, relative to the word's own. It is 0 on a plain background.
+
 Callers use `iterate_redacted_frames`, `read_redacted_frame` or `hide_text`.
 """
 
@@ -56,7 +61,7 @@ _MIN_SHARPNESS = 25
 """Minimum mean horizontal gradient within a word, in grey values. It is not required on a plain background."""
 
 _PLAIN_CLUTTER = 0.03
-"""Clutter below which a background is plain. Clutter is the contrast above and below a word, relative to its own."""
+"""Clutter below which a background is plain."""
 
 _MAX_CLUTTER = 0.2
 """Clutter from which strokes are not taken for a word."""
@@ -69,6 +74,15 @@ _MIN_WORD_ASPECT = 1.5
 
 _MIN_VERTICAL_FRACTION = 0.05
 """Minimum fraction of a word's columns that hold a vertical stroke. An ECG trace has fewer."""
+
+_MIN_CROSSINGS = 3
+"""The fewest strokes that a typical row through a word crosses."""
+
+_MIN_CROSSINGS_PER_ASPECT = 0.7
+"""A wide word must have more crossings: this many for each multiple of its height in its width."""
+
+_MIN_CROSSINGS_IN_CLUTTER = 4
+"""The fewest crossings on a background that is not plain."""
 
 _SURROUNDING_ROWS = 3
 """Rows above and below a word in which its clutter is measured."""
@@ -91,6 +105,7 @@ class _TextLine:
         patch = self.box.cut_image(image)
         if self.template is None or self.template.shape != patch.shape:
             return True
+        # The template has zero mean, so its product with the patch ignores the brightness of the background.
         return bool(np.vdot(self.template, patch) >= _MIN_TEMPLATE_MATCH * np.vdot(self.template, self.template))
 
 
@@ -104,16 +119,12 @@ class BurnedInText:
     def find(images: Sequence[Array]) -> BurnedInText:
         """Find the text in sample frames [H,W,3]: static text, even on a busy background, and transient text."""
         same_size = [image for image in images if image.shape == images[0].shape]
-        darkest = functools.reduce(np.minimum, same_size)
-        brightest = functools.reduce(np.maximum, same_size)
-        static_lines = _find_lines(darkest, brightest, _MAX_CLUTTER)
-        # A line that all samples show loses its template, so that it is blacked out in every frame.
-        lines = [_TextLine(line.box) if all(map(line.is_visible_in, same_size)) else line for line in static_lines]
+        lines = _find_static_lines(same_size)
         if len(images) > 1:
-            for image in images[::2]:
+            for image in images[::2]:  # search single frames for transient text
                 remainder = BurnedInText(tuple(lines)).black_out(image)
                 # Each further search may add false positives, so these use a stricter limit.
-                lines += _find_lines(remainder, remainder, _MAX_CLUTTER / 2)
+                lines += _find_lines(darkest=remainder, brightest=remainder, max_clutter=_MAX_CLUTTER / 2)
         return BurnedInText(tuple(lines))
 
     def black_out(self, image: Array) -> Array:
@@ -177,12 +188,24 @@ def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVer
     return BurnedInText.find(samples or list(read_images(source, [0])))
 
 
+def _find_static_lines(images: Sequence[Array]) -> list[_TextLine]:
+    """Return the lines that survive in each pixel's minimum or maximum over frames [H,W,3] of one size."""
+    darkest = functools.reduce(np.minimum, images)
+    brightest = functools.reduce(np.maximum, images)
+    lines = []
+    for line in _find_lines(darkest, brightest, _MAX_CLUTTER):
+        is_always_visible = all(map(line.is_visible_in, images))
+        # Without its template, a line is blacked out in every frame.
+        lines.append(replace(line, template=None) if is_always_visible else line)
+    return lines
+
+
 def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterator[_TextLine]:
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
     # Make three grey images, in each of which one kind of letter is bright.
-    coloured = functools.reduce(cv2.max, cv2.split(darkest))
-    white = functools.reduce(cv2.min, cv2.split(darkest))
-    dark = cv2.bitwise_not(functools.reduce(cv2.min, cv2.split(brightest)))
+    coloured = functools.reduce(cv2.max, cv2.split(darkest))  # always bright in some channel
+    white = functools.reduce(cv2.min, cv2.split(darkest))  # always bright in all channels
+    dark = cv2.bitwise_not(functools.reduce(cv2.min, cv2.split(brightest)))  # always dark in some channel
     yield from _search_pyramid(coloured, darkest, max_clutter)
     if not np.array_equal(coloured, white):  # they are equal in a grey video
         yield from _search_pyramid(white, darkest, max_clutter)
@@ -191,6 +214,7 @@ def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterato
 
 def _search_pyramid(grey: Array, template_image: Array, max_clutter: float) -> Iterator[_TextLine]:
     """Yield the bright lines of a grey image at every scale, with their templates cut from ``template_image``."""
+    # Each level halves the image: a shorter side of 480 pixels gives three levels, with 480, 240 and 120.
     num_levels = max(1, (min(grey.shape) // _MIN_PYRAMID_SIDE).bit_length())
     for level in range(num_levels):
         factor = 2**level
@@ -205,6 +229,7 @@ def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:
     """Yield a box around each bright word of a grey image, extended over nearby strokes in its row, like initials."""
     contrast = cv2.morphologyEx(image, cv2.MORPH_TOPHAT, np.ones((_MAX_STROKE_WIDTH, _MAX_STROKE_WIDTH), np.uint8))
     peak_contrast = cv2.dilate(contrast, np.ones((2 * _MAX_STROKE_WIDTH + 1, 2 * _MAX_STROKE_WIDTH + 1), np.uint8))
+    # A stroke has over half the contrast of the strongest pixel nearby, which must be strong enough for a letter.
     strokes = (contrast > peak_contrast // 2) & (peak_contrast > _MIN_CONTRAST)
     for left, top, width, height in _list_boxes(_close_row_gaps(strokes, _MAX_STROKE_WIDTH)):
         has_word_shape = _MIN_WORD_HEIGHT <= height <= _MAX_WORD_HEIGHT and width >= _MIN_WORD_ASPECT * height
@@ -249,26 +274,36 @@ def _close_row_gaps(mask: Bools, gap: int) -> Bools:
 
 
 def _is_word(image: Array, contrast: Array, strokes: Bools, rows: slice, columns: slice, max_clutter: float) -> bool:
-    """Return whether a group of strokes looks like letters. ``contrast`` is the top-hat transform of the image."""
+    """Return whether the strokes at ``rows`` and ``columns`` of a grey image look like letters."""
     word_strokes = strokes[rows, columns]
     height, width = word_strokes.shape
-    is_vertical_stroke = 2 * word_strokes.sum(0) >= height
+    is_vertical_stroke = 2 * word_strokes.sum(0) >= height  # it fills at least half of its column
     if np.count_nonzero(is_vertical_stroke) / width < _MIN_VERTICAL_FRACTION:
         return False
-    # A row through a word crosses several strokes, and the more the wider the word is.
-    strokes_per_row = (word_strokes[:, 1:] > word_strokes[:, :-1]).sum(1) + word_strokes[:, 0]
-    num_crossings = statistics.median(strokes_per_row.tolist())
-    if num_crossings < max(3, 0.7 * width / height):
+    num_crossings = _count_crossings(word_strokes)
+    if num_crossings < max(_MIN_CROSSINGS, _MIN_CROSSINGS_PER_ASPECT * width / height):
         return False
-
-    above = contrast[max(0, rows.start - _SURROUNDING_ROWS) : rows.start, columns]
-    below = contrast[rows.stop : rows.stop + _SURROUNDING_ROWS, columns]
-    surroundings = np.concatenate([above, below])
-    word_contrast = np.percentile(contrast[rows, columns][word_strokes], 75)
-    clutter = surroundings.sum() / max(1, surroundings.size) / word_contrast
+    clutter = _measure_clutter(contrast, word_strokes, rows, columns)
     if clutter < _PLAIN_CLUTTER:
         return True
     # On a busy background, the tests are stricter.
     is_sharp = np.abs(np.diff(image[rows, columns].astype(int))).mean() > _MIN_SHARPNESS
-    touches_border = not (above.size and below.size)
-    return bool(is_sharp and num_crossings >= 4 and clutter < max_clutter and not touches_border)
+    touches_border = rows.start == 0 or rows.stop >= len(image)
+    has_many_crossings = num_crossings >= _MIN_CROSSINGS_IN_CLUTTER
+    return bool(is_sharp and has_many_crossings and clutter < max_clutter and not touches_border)
+
+
+def _count_crossings(word_strokes: Bools) -> float:
+    """Return the median number of strokes that a row crosses. A row such as 1 1 0 0 1 0 1 crosses three."""
+    begins_stroke = word_strokes[:, 1:] > word_strokes[:, :-1]
+    strokes_per_row = begins_stroke.sum(1) + word_strokes[:, 0]
+    return float(statistics.median(strokes_per_row.tolist()))
+
+
+def _measure_clutter(contrast: Array, word_strokes: Bools, rows: slice, columns: slice) -> float:
+    """Return the mean contrast of the rows above and below a word, over the upper quartile of its strokes' contrast."""
+    above = contrast[max(0, rows.start - _SURROUNDING_ROWS) : rows.start, columns]
+    below = contrast[rows.stop : rows.stop + _SURROUNDING_ROWS, columns]
+    surroundings = np.concatenate([above, below])
+    word_contrast = np.percentile(contrast[rows, columns][word_strokes], 75)
+    return float(surroundings.sum() / max(1, surroundings.size) / word_contrast)

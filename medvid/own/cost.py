@@ -8,7 +8,7 @@ and corrects them with measured timings. It calls one of two functions, through 
 - `derive_candidate`, for a model that declares no candidates.
 
 Both build the network, and count its operations and its memory on a blank clip. Their argument ``draft`` holds the
-run's settings before the plan is applied.
+run's settings before the plan is applied, which come from the model's *recipe* (its default training settings).
 """
 
 import math
@@ -47,12 +47,14 @@ _TRIAL_SIDE = 160
 """The approximate frame side, in pixels, at which a network that accepts any size is measured."""
 
 _MIN_SIDE = 64
-_SIDE_INTERVAL = 32
-"""The planner is offered frame sides from the first value upwards, at intervals of the second, in pixels."""
+"""The smallest frame side that the planner is offered, in pixels."""
 
-_RESNET50_COST = 11.0
-_RESNET50_MEMORY = 2.0
-"""The seconds and gigabytes per megapixel that are assumed for a network that cannot be measured."""
+_SIDE_INTERVAL = 32
+"""The distance between the sides that it is offered: 64, 96, 128 and so on, up to that of the recipe."""
+
+# What is assumed for a model that cannot be measured.
+_RESNET50_COST = 11.0  # seconds per megapixel
+_RESNET50_MEMORY = 2.0  # gigabytes per megapixel
 
 
 class _CostEstimate(NamedTuple):
@@ -65,16 +67,21 @@ class _CostEstimate(NamedTuple):
 
 def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:
     """Return the candidate with the cost, memory and clip length of the custom network; see `Candidate.refine`."""
-    clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
+    clip = _get_draft_clip(draft)
     network = build_network(draft.model.name, None, outputs, clip)
     if isinstance(network.network, FrameByFrame) and all(task_of(output).belongs_to == "pixel" for output in outputs):
         # A 2D segmentation network treats each frame separately, so longer clips would give it no further context.
         candidate = replace(candidate, frames=1)
-    with suppress(KeyError):  # a blank batch may lack an entry that the network reads
+    try:
         return count_cost(candidate, network, clip)
-    return replace(
-        candidate, summary=f"{candidate.summary}, whose cost is unknown and assumed to be that of a ResNet-18"
-    )
+    except KeyError:  # a blank batch may lack an entry that the network reads; the candidate keeps its default cost
+        summary = f"{candidate.summary}, whose cost is unknown and assumed to be that of a ResNet-18"
+        return replace(candidate, summary=summary)
+
+
+def _get_draft_clip(draft: ResolvedConfig) -> ClipSpec:
+    """Return the network's input with the length and the frame size of the unplanned settings."""
+    return replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
 
 
 def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Candidate:
@@ -90,7 +97,7 @@ def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Cand
 
 def describe_layers(model: ModelSpec, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> str:
     """Return the layers of a model and the shapes of their weights; empty if it needs a plan's settings to be built."""
-    clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
+    clip = _get_draft_clip(draft)
     with suppress(Exception), preserve_random_state():
         config = draft.config.model.config if model.config == draft.model.config else resolve(model.config)()
         network = build.build_network(model, config, outputs, clip)
@@ -100,6 +107,7 @@ def describe_layers(model: ModelSpec, draft: ResolvedConfig, outputs: tuple[Outp
 
 
 def _apply_change(model: ModelSpec, network: nn.Module, config: object) -> nn.Module:
+    """Modify a network with the user's function, if the model was made by `medvid.derive` with one."""
     added_settings = {name: getattr(config, name) for name in model.added_settings}
     return model.change(network, **added_settings) if model.change else network
 
@@ -109,9 +117,10 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
 
     Its cost is measured, and the clip size and length of the model's recipe become the upper limits.
     """
-    clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
+    clip = _get_draft_clip(draft)
     estimate = _estimate_cost(candidate, draft, outputs, clip)
-    settings = {key: draft.settings[key] for key in _RECIPE_KEYS if draft.origins.get(key, DEFAULT) != DEFAULT}
+    non_default_keys = [key for key in _RECIPE_KEYS if draft.origins.get(key, DEFAULT) != DEFAULT]
+    settings = {key: draft.settings[key] for key in non_default_keys}  # the plan cannot change a candidate's settings
     if estimate.keeps_size:
         settings["clip.size"] = clip.size
     if estimate.keeps_length:
@@ -132,6 +141,7 @@ def _estimate_cost(
     has_fixed_size = _has_fixed_size(draft, clip)
     has_fixed_length = clip.fixed_frames or draft.config.clip.overlap > 0
 
+    # 1. Try another frame size. If that fails, measure at the recipe's size, which the plan must then keep.
     resized_clip = _resize_for_trial(clip)
     resized_candidate = None if has_fixed_size else measure(resized_clip)
     measured_candidate = resized_candidate or measure(clip)
@@ -140,6 +150,7 @@ def _estimate_cost(
         assumed_candidate = replace(candidate, summary=summary, cost=_RESNET50_COST, memory=_RESNET50_MEMORY)
         return _CostEstimate(assumed_candidate, keeps_size=has_fixed_size, keeps_length=has_fixed_length)
 
+    # 2. Try other lengths, at the size that has worked. If one fails, the plan must keep the recipe's length.
     accepted_clip = resized_clip if resized_candidate else clip
     short_clips = [replace(accepted_clip, frames=frames) for frames in (1, 3)]
     keeps_length = has_fixed_length or not all(map(measure, short_clips))
@@ -159,7 +170,10 @@ def _has_fixed_size(draft: ResolvedConfig, clip: ClipSpec) -> bool:
 
 
 def _resize_for_trial(clip: ClipSpec) -> ClipSpec:
-    """Return the clip at an awkward size: not square, with sides that are odd multiples of the size step."""
+    """Return the clip at an awkward size: not square, with sides that are odd multiples of the size step.
+
+    With a step of 16, a clip of 224 x 224 pixels becomes 176 x 208, which is 11 x 13 steps.
+    """
     size_step = math.lcm(16, clip.multiple)
     side = min(_compute_side(clip), _TRIAL_SIDE)
     odd_factor = 1 + 2 * (side // (2 * size_step))

@@ -109,24 +109,33 @@ def build_custom_optimizer(factory: OptimizerFactory, groups: Sequence[Mapping[s
     """Build a user's optimiser, and subdivide each of its parameter groups by medvid's ``groups``.
 
     These have ``params``, ``lr_scale`` and ``weight_decay``. If the user's groups differ in their learning rate or
-    weight decay, the ratios between them are preserved.
+    weight decay, the ratios between them are preserved:
+
+        user's groups      [a, b] with lr 0.01      [c] with lr 0.001
+        medvid's groups    [a] with lr_scale 1      [b, c] with lr_scale 0.5
+        result             [a] with lr_scale 1      [b] with lr_scale 0.5      [c] with lr_scale 0.05
     """
     optimizer = _call_factory(factory, [parameter for group in groups for parameter in group["params"]])
-    rates = _find_rates(optimizer)
+    max_rates = _find_rates(optimizer)
     new_groups = []
     for user_group in optimizer.param_groups:
         members = set(user_group["params"])
-        for group in groups:
-            common_parameters = [parameter for parameter in group["params"] if parameter in members]
-            if not common_parameters:
-                continue
-            entries = {"params": common_parameters, "lr_scale": group["lr_scale"] * float(user_group["lr"]) / rates.lr}
-            if "weight_decay" in user_group:
-                ratio = float(user_group["weight_decay"]) / rates.weight_decay if rates.weight_decay else 1.0
-                entries["weight_decay"] = group["weight_decay"] * ratio
-            new_groups.append(user_group | entries)
+        for medvid_group in groups:
+            common_parameters = [parameter for parameter in medvid_group["params"] if parameter in members]
+            if common_parameters:
+                rates = _combine_rates(user_group, medvid_group, max_rates)
+                new_groups.append(user_group | {"params": common_parameters} | rates)
     optimizer.param_groups[:] = new_groups  # in place: a wrapper shares this list with the optimiser inside it
     return optimizer
+
+
+def _combine_rates(user_group: Mapping[str, Any], medvid_group: Mapping[str, Any], max_rates: Rates) -> dict[str, Any]:
+    """Return medvid's ``lr_scale`` and ``weight_decay``, each times the user's value relative to the largest one."""
+    rates = {"lr_scale": medvid_group["lr_scale"] * float(user_group["lr"]) / max_rates.lr}
+    if "weight_decay" in user_group:
+        ratio = float(user_group["weight_decay"]) / max_rates.weight_decay if max_rates.weight_decay else 1.0
+        rates["weight_decay"] = medvid_group["weight_decay"] * ratio
+    return rates
 
 
 def pack_state(optimizer: Optimizer) -> dict[str, Tensor]:
@@ -142,14 +151,18 @@ def unpack_state(packed: Tensor) -> dict[str, Any]:
 
 
 def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
-    """Reject an optimiser that cannot take a step, or that behaves differently after its state is restored."""
-    steps = range(_TRIAL_STEPS)
-    middle = _TRIAL_STEPS // 2
+    """Reject an optimiser that cannot take a step, or that behaves differently after its state is restored.
+
+    Half-way through a trial, the weights and the state are copied to a second optimiser. Both then take the remaining
+    steps, which update their weights in place, and must end with the same weights.
+    """
+    first_steps = range(_TRIAL_STEPS // 2)
+    remaining_steps = range(_TRIAL_STEPS // 2, _TRIAL_STEPS)
     with preserve_random_state():
         weights = _make_trial_weights(device)
         optimizer = _build_for_trial(factory, weights)
         try:
-            _take_steps(optimizer, weights, steps[:middle])
+            _take_steps(optimizer, weights, first_steps)
         except Exception as error:
             raise ConfigError(
                 f"Your optimiser fails in a step: {quote_error(error)}. medvid calls step() once for each batch, "
@@ -163,10 +176,10 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
         )
         try:
             resumed_optimizer.load_state_dict(unpack_state(pack_state(optimizer)[STATE_ENTRY]))
-            _take_steps(resumed_optimizer, copies, steps[middle:])
+            _take_steps(resumed_optimizer, copies, remaining_steps)
         except Exception as error:
             raise ConfigError(f"The state_dict of your optimiser cannot be restored, {advice}") from error
-        _take_steps(optimizer, weights, steps[middle:])
+        _take_steps(optimizer, weights, remaining_steps)
     pairs = zip(weights, copies, strict=True)
     resumes_exactly = all(torch.allclose(weight, copy, rtol=1e-6, atol=0, equal_nan=True) for weight, copy in pairs)
     if not resumes_exactly:
@@ -208,9 +221,14 @@ def _build_for_trial(factory: OptimizerFactory, weights: Sequence[nn.Parameter])
 def _take_steps(
     optimizer: Optimizer, weights: Sequence[nn.Parameter], steps: Iterable[int], perturbation: float = 0.0
 ) -> None:
+    """Update the weights in place, with gradients that depend only on the step's number: a fixed trend plus noise.
+
+    ``perturbation`` disturbs the gradients slightly, to show how far rounding errors could move a fingerprint.
+    """
     for step in steps:
         seed_generators()  # as in training, no step depends on what earlier ones have drawn
-        gradient_scale = 0.01 if step % 5 > 2 else 1.0  # some rules show only when gradients shrink, such as AMSGrad
+        # Two steps in five have small gradients, since some rules, such as AMSGrad, show only when gradients shrink.
+        gradient_scale = 0.01 if step % 5 > 2 else 1.0
         for weight, (name, (shape, gradient_magnitude)) in zip(weights, _TRIAL_WEIGHTS.items(), strict=True):
             direction = draw_noise(f"trend of {name}", shape) + draw_noise(f"{name} in step {step}", shape)
             weight.grad = perturb(gradient_scale * gradient_magnitude * direction, perturbation).to(weight.device)
