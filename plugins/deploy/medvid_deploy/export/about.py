@@ -2,23 +2,23 @@
 
 An export runs without medvid: a standalone script, ``predict.py``, cuts a video into clips, runs the ONNX graph, and
 post-processes its outputs. ``write.py`` stores the result of `build_metadata` in the ONNX file to tell the script how.
-The main decision is how the script goes through a video:
+An excerpt::
 
-========================================  =================================================================
-model                                     what the script does
-========================================  =================================================================
-has a temporal stage (refines over time)  windows with margins, see `_TEMPORAL_STAGE_WINDOWS`
-causal, and the graph takes any length    one pass through the whole video, since a graph keeps no state
-causal, and the graph limits the length   overlapping windows, which only approximate the one pass
-any other                                 sliding windows, as in medvid
-========================================  =================================================================
+    {"clip": {"frames": 16, "overlap": 0, …}, "most_frames": null, "notes": ["The graph takes no prompts."], …}
 
-*Causal* means that medvid carries the model's state from clip to clip. A *decoder* revises each frame's prediction
-from the whole recording, and so needs a graph that takes any length.
+The main decision is how the script goes through a video (`_Traversal`). It depends on ``max_frames``, the longest clip
+that the graph takes (None for any length), and on these properties of the model:
+
+- A *causal* model carries a state from clip to clip when medvid runs it. An ONNX graph keeps no such state.
+- A *temporal stage* is a last layer that refines each frame's masks with those of the neighbouring frames.
+- A *decoder* revises each frame's prediction from the whole recording, and so needs a graph that takes any length.
+
+Below, ``predictor`` runs the model, or an ensemble of models, in medvid, and ``info`` is the model's description.
 """
 
 import re
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any
 
 from torch import nn
@@ -42,44 +42,62 @@ _NO_OOD_CHECK_WARNING = (
 )
 
 _TEMPORAL_STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
-"""Sliding windows for a temporal stage (temporal refinement), with margins that cover its receptive field.
+"""Each window predicts ``frames`` frames, and sees ``margin`` more on either side to cover the stage's receptive field.
 
-Both numbers are even, since the stages of release 0.5.0 treat even and odd frames differently.
+``frames`` and ``margin`` are even, since the stages of release 0.5.0 treat even and odd frames differently.
 """
+
+_LOOKS_LIKE_PATH = re.compile(r"[/\\~]|\.[A-Za-z]\w*$")
+"""Finds a slash, a tilde or a file suffix: in ``data/a`` and ``flow.pth``, but not in ``0.5``."""
+
+
+class _Traversal(Enum):
+    """How the script goes through a video."""
+
+    SLIDING_WINDOWS = auto()  # as in medvid
+    WINDOWS_WITH_MARGINS = auto()  # for a temporal stage; see `_TEMPORAL_STAGE_WINDOWS`
+    ONE_PASS = auto()  # a causal model gets the whole video as one clip
+    APPROXIMATE_PASS = auto()  # a causal model gets overlapping windows, because the graph limits the clip length
 
 
 def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str, Any]:
     """Return the metadata of a model whose graph takes clips of up to ``max_frames`` (None: of any length).
 
-    It holds only what `describe_publicly` returns, and neither the cases of a calibration nor a fitted pooling.
+    The metadata may be published. So they are built from `describe_publicly`, and omit the cases of a calibration and
+    whatever was fitted for pooling. The script reads the keys by name, so they cannot be renamed.
 
-    The script reads these keys by name, so they cannot be renamed; the comments say what they hold.
+    Raises:
+        ExportError: the model needs longer clips than the graph takes.
     """
     predictor = load_cpu_predictor(source)
     model = predictor.model
     info = describe_publicly(model)
-    outputs = _describe_outputs(predictor, info, max_frames)
+    traversal = _choose_traversal(predictor, max_frames)
+    outputs = _describe_outputs(model, info, traversal)
+    _check_clip_length(predictor, max_frames)
+    needs_overlap_option = traversal is _Traversal.APPROXIMATE_PASS and not info.overlap
+    example_inputs = make_golden_case(info).streams
     return {
         "format": FORMAT,
         "adapting": _describe_normalisation(info),  # the settings of test-time normalisation
         "preparation": _describe_preparation(info),  # preprocessing that is left to the user
-        "lacks_state": _needs_windows_for_state(predictor, max_frames) and not info.overlap,  # so it needs --overlap
+        "lacks_state": needs_overlap_option,
         "batch_size": Predictor.BATCH_SIZE,
         "streaming": info.spec.streaming,
-        "split": has_separate_encoder(predictor),  # see split.py
+        "split": has_separate_encoder(predictor),  # whether there are two graphs; see split.py
         "model": info.name,
         "version": info.version,
         "ensemble_of": len(predictor.members),
-        "weights": dict(info.weights),
-        "clip": _describe_clips(predictor, info, max_frames),
+        "weights": dict(info.weights),  # the name and terms of the initial weights
+        "clip": _describe_clips(predictor, info, traversal),
         "most_frames": max_frames,
-        "streams": {name: source.kind for name, source in make_golden_case(info).streams.items()},
+        "streams": {name: stream.kind for name, stream in example_inputs.items()},  # the kind of each input
         "preprocess": dict(info.preprocess),
-        "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},
+        "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},  # of a study's videos
         "outputs": outputs,
-        "notes": [*_list_notes(info), *_list_graph_notes(predictor, outputs, max_frames)],
-        "synthetic": info.synthetic,
-        "cautions": _collect_limitations(model, info, outputs),
+        "notes": [*_list_unsupported_features(info), *_list_script_requirements(predictor, outputs, traversal)],
+        "synthetic": info.synthetic,  # whether it was trained on generated clips
+        "cautions": _list_prediction_warnings(model, info, outputs),
         "pictures": _select_image_statistics(info),  # for out-of-distribution detection
     }
 
@@ -91,7 +109,9 @@ def describe_publicly(model: nn.Module) -> ModelInfo:
         ConfigError: the name of an output, class or view looks like an identifier.
     """
     info = get_model_info(model)
-    public_info = sanitise_model_info(replace(info, config={}, preprocess={}), {}, describe_initial_weights(info, ()))
+    without_settings = replace(info, config={}, preprocess={})
+    initial_weights = describe_initial_weights(info, ())
+    public_info = sanitise_model_info(without_settings, {}, initial_weights)
     preprocess = {key: value if key == "name" else _mask_paths(value) for key, value in info.preprocess.items()}
     return replace(public_info, preprocess=preprocess)
 
@@ -102,22 +122,37 @@ def _mask_paths(value: Any) -> Any:
         return {key: _mask_paths(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_mask_paths(item) for item in value]
-    is_path = isinstance(value, str) and re.search(r"[/\\~]|\.[A-Za-z]\w*$", value)
+    is_path = isinstance(value, str) and _LOOKS_LIKE_PATH.search(value)
     return "(a file)" if is_path else value
 
 
 # How the script goes through a video
 
 
-def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> dict[str, Any]:
-    """Return the settings by which the script cuts a video into clips and normalises their pixels.
+def _choose_traversal(predictor: Predictor, max_frames: int | None) -> _Traversal:
+    if has_temporal_stage(predictor):
+        return _Traversal.WINDOWS_WITH_MARGINS
+    if not _is_causal(predictor):
+        return _Traversal.SLIDING_WINDOWS
+    if max_frames is None:
+        return _Traversal.ONE_PASS
+    return _Traversal.APPROXIMATE_PASS
 
-    Raises:
-        ExportError: the model needs longer clips than the graph takes.
-    """
-    if has_decoder(predictor) and max_frames is not None:
+
+def _check_clip_length(predictor: Predictor, max_frames: int | None) -> None:
+    """Raise an `ExportError` if the model needs longer clips than the graph takes."""
+    if max_frames is None:
+        return
+    if has_decoder(predictor):
         raise ExportError("its decoder needs a graph that takes clips of any length")
-    min_overlap = 1 if _needs_windows_for_state(predictor, max_frames) else 0
+    window_length = _TEMPORAL_STAGE_WINDOWS["frames"] + 2 * _TEMPORAL_STAGE_WINDOWS["margin"]
+    if has_temporal_stage(predictor) and max_frames < window_length:
+        raise ExportError("its temporal stage needs a graph that takes clips of any length")
+
+
+def _describe_clips(predictor: Predictor, info: ModelInfo, traversal: _Traversal) -> dict[str, Any]:
+    """Return the settings by which the script cuts a video into clips and normalises their pixels."""
+    min_overlap = 1 if traversal is _Traversal.APPROXIMATE_PASS else 0
     clip = {
         **info.clip_settings,
         "channels": info.clip.channels,
@@ -129,17 +164,14 @@ def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | Non
         "assumed_fps": info.assumed_fps,
         "decoder": has_decoder(predictor),
     }
-    if not has_temporal_stage(predictor):
-        return clip
-    window_length = _TEMPORAL_STAGE_WINDOWS["frames"] + 2 * _TEMPORAL_STAGE_WINDOWS["margin"]
-    if max_frames is not None and max_frames < window_length:
-        raise ExportError("its temporal stage needs a graph that takes clips of any length")
-    return clip | _TEMPORAL_STAGE_WINDOWS
+    if traversal is _Traversal.WINDOWS_WITH_MARGINS:
+        return clip | _TEMPORAL_STAGE_WINDOWS
+    return clip
 
 
-def _describe_outputs(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> list[dict[str, Any]]:
-    is_one_pass = _is_causal(predictor) and max_frames is None
-    constant_outputs = Withheld.for_model(predictor.model)
+def _describe_outputs(model: nn.Module, info: ModelInfo, traversal: _Traversal) -> list[dict[str, Any]]:
+    is_one_pass = traversal is _Traversal.ONE_PASS
+    constant_outputs = Withheld.for_model(model)  # these are the same for every video, so they are not reported
     return [describe_output(output, info, is_one_pass, constant_outputs) for output in info.outputs]
 
 
@@ -155,15 +187,14 @@ def _is_causal(predictor: Predictor) -> bool:
     )
 
 
-def _needs_windows_for_state(predictor: Predictor, max_frames: int | None) -> bool:
-    """Return whether a causal model must run in overlapping windows, because its graph cannot take a whole video."""
-    return _is_causal(predictor) and max_frames is not None
-
-
 def has_separate_encoder(predictor: Predictor) -> bool:
-    """Return whether the encoder becomes a separate graph, because the other layers take a long recording at once."""
+    """Return whether the frame encoder becomes a graph of its own.
+
+    A long recording can then be encoded in pieces, and only its features go through the other layers in one pass.
+    """
     can_split = all(member.has_frame_encoder for member in predictor.capabilities.members)
-    takes_long_recordings = bool(predictor.info.rate or has_decoder(predictor))
+    subsamples_videos = bool(predictor.info.rate)  # to this number of frames per second
+    takes_long_recordings = subsamples_videos or has_decoder(predictor)
     return takes_long_recordings and _is_causal(predictor) and can_split
 
 
@@ -171,21 +202,28 @@ def has_separate_encoder(predictor: Predictor) -> bool:
 
 
 def _describe_normalisation(info: ModelInfo) -> dict[str, Any] | None:
-    """Return the settings of test-time normalisation for ``answering.py``; None if videos are used unchanged."""
+    """Return the settings of test-time normalisation; None if the script uses videos unchanged.
+
+    Test-time normalisation makes a video more like the training videos, whose statistics are ``info.form``.
+    """
+    if _has_own_cropping(info):
+        return None
     has_training_statistics = bool(info.form)
-    finds_sector_itself = info.fan_crop in ("auto", "estimate")
-    if _has_own_cropping(info) or not (has_training_statistics or finds_sector_itself):
+    detects_ultrasound_sector = info.fan_crop in ("auto", "estimate")
+    if not has_training_statistics and not detects_ultrasound_sector:
         return None
     return {"form": info.form.to_dict(), "frames": info.frames, "stride": info.stride, "rate": info.rate}
 
 
 def _describe_preparation(info: ModelInfo) -> str:
-    """Describe the preprocessing that ``predict`` applies and the script cannot; empty if there is none."""
+    """Describe the preprocessing that ``medvid-run predict`` applies and the script cannot; empty if there is none."""
     if info.preprocess:
         return f"medvid prepares videos with the preprocessor {info.preprocess['name']}, as the metadata describe."
     if _has_own_cropping(info):
         return f"medvid adapts the frames, and crops and resizes them to {list(info.size)} as the model's encoder does."
-    return "medvid crops each video to its fan mask." if info.fan_crop == "mask" else ""
+    if info.fan_crop == "mask":
+        return "medvid crops each video to its fan mask."
+    return ""
 
 
 def _has_own_cropping(info: ModelInfo) -> bool:
@@ -206,10 +244,11 @@ def _select_image_statistics(info: ModelInfo) -> dict[str, Any]:
 # Notes and warnings for the user
 
 
-def _list_notes(info: ModelInfo) -> list[str]:
+def _list_unsupported_features(info: ModelInfo) -> list[str]:
     """List the inputs and outputs that ``medvid-run predict`` supports and the script does not."""
     notes = []
-    if extra_streams := [name for name in info.clip.streams if name != "video"]:
+    extra_streams = [name for name in info.clip.streams if name != "video"]  # such as optical flow
+    if extra_streams:
         notes.append(f"The script does not compute {', '.join(extra_streams)}. Give an .npz with these and video.")
     if info.pooling:
         note = (
@@ -217,21 +256,22 @@ def _list_notes(info: ModelInfo) -> list[str]:
             "choose its views"
         )
         notes.append(f"{note}; the calibration may not hold for single videos." if info.calibration else f"{note}.")
-    if any(rule and rule.is_armed for rule in (AlarmRule.find(info.alarms, name) for name in info.alarms)):
+    alarm_rules = (AlarmRule.find(info.alarms, name) for name in info.alarms)
+    if any(rule and rule.is_armed for rule in alarm_rules):
         notes.append("The script raises no alarms. Compare its scores with the threshold under alarm in the metadata.")
     if info.spec.prompts:
         notes.append("The graph takes no prompts.")
     return notes
 
 
-def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_frames: int | None) -> list[str]:
+def _list_script_requirements(predictor: Predictor, outputs: list[dict[str, Any]], traversal: _Traversal) -> list[str]:
     """List the options and the further files that the script needs to run this graph."""
     notes = []
-    if _needs_windows_for_state(predictor, max_frames):
+    if traversal is _Traversal.APPROXIMATE_PASS:
         notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
     elif has_separate_encoder(predictor):
         notes.append(f"The script needs {ENCODER} too. It reads the whole video before it predicts, and cannot stream.")
-    elif _is_causal(predictor):
+    elif traversal is _Traversal.ONE_PASS:
         notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
     if any(output["lesions"] for output in outputs):
         notes.append(
@@ -240,9 +280,10 @@ def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_f
     return notes
 
 
-def _collect_limitations(model: nn.Module, info: ModelInfo, outputs: list[dict[str, Any]]) -> tuple[str, ...]:
+def _list_prediction_warnings(model: nn.Module, info: ModelInfo, outputs: list[dict[str, Any]]) -> tuple[str, ...]:
     """Return the warnings that the script prints with every prediction."""
-    messages = [*list_model_warnings(info, describe_prediction_unit({})), *Withheld.for_model(model).describe()]
+    unit_without_pooling = describe_prediction_unit({})  # the script predicts for single videos, never for a study
+    messages = [*list_model_warnings(info, unit_without_pooling), *Withheld.for_model(model).describe()]
     loses_ood_check = _has_own_cropping(info) and bool(info.pictures.to_dict().get("statistics"))
     has_video_level_numbers = any(output["numeric"] and output["of"] == "clip" for output in outputs)
     if loses_ood_check and has_video_level_numbers:

@@ -1,11 +1,13 @@
 """Convert a PyTorch model to an ONNX graph.
 
-``write.py`` wraps the model in a `ExportModule`, which adds the output activations and the mean over an ensemble, and
+``write.py`` wraps the model in an `ExportModule`, which adds the output activations and the mean over an ensemble, and
 passes it to `convert_to_onnx`. That traces it, and then rewrites the operators that onnxruntime would compute inexactly
 or slowly. Each output appears twice: ``NAME`` after its activation, and ``NAME/raw`` before it.
 
-If each fold of a cross-validation has its own calibration, the graph applies these before it averages the folds, so
-both ``NAME`` and ``NAME/raw`` are calibrated.
+An ensemble consists of *members*, such as the folds of a cross-validation; a single model is its own only member. A
+*calibration* maps an output's logits to ``slope * logits + intercept``. If the members share one, the export's script
+``predict.py`` applies it after the graph. If each member has its own, the graph applies these before it averages the
+members, so both ``NAME`` and ``NAME/raw`` are calibrated.
 """
 
 import contextlib
@@ -33,15 +35,21 @@ OPSET = 20
 RAW = "/raw"
 """Suffix of an output's name for its value before the activation, such as logits."""
 
-_MAX_REAL_FRAME_LIMIT = 2**20
-"""A limit on the clip length from this value on comes from a kernel, not from the model, and is ignored."""
+_MIN_KERNEL_FRAME_LIMIT = 2**20
+"""Tracing may find a maximum clip length. One that is this large comes from a kernel, not the model, and is ignored."""
+
+_NEUTRAL_TOLERANCE = 1e-4
+"""A constant this close to 0 or 1 is protected from the optimiser; see `_optimise`."""
 
 _op: Any = opset20
 _EXACT_SIGMOIDS = {
     torch.ops.aten.sigmoid.default: lambda x: _op.Reciprocal(_op.Add(_op.Exp(_op.Neg(x)), 1.0)),
     torch.ops.aten.log_sigmoid.default: lambda x: _op.Neg(_op.Softplus(_op.Neg(x))),
 }
-"""onnxruntime's sigmoid rounds values below 1e-7 to 0, which matters after a calibration or a logarithm."""
+"""The translations 1 / (1 + exp(-x)) and -softplus(-x), which avoid onnxruntime's own sigmoid.
+
+That one rounds results below 1e-7 to 0, which matters after a calibration or a logarithm.
+"""
 
 
 class ExportError(MedvidError):
@@ -52,9 +60,12 @@ class ExportModule(nn.Module):
     """The module that is exported: a model with its output activations; for an ensemble, the mean over its members.
 
     Attributes:
-        names: of the outputs, each followed by its `RAW` value. A saturated activation would hide differences from
-            PyTorch, whereas the raw value shows them.
-        fits: for each member, the calibration of each output that the graph itself applies.
+        members: the networks.
+        member_infos: the description of each member.
+        member_calibrations: for each member, output name → the calibration that the graph applies.
+        tasks: output name → its task, which knows the activation.
+        names: the names of the graph's outputs, such as ``["mask", "mask/raw"]``. The raw values show differences from
+            PyTorch that a saturated activation would hide.
     """
 
     def __init__(self, model: nn.Module | Predictor) -> None:
@@ -62,13 +73,13 @@ class ExportModule(nn.Module):
         predictor = load_cpu_predictor(model)
         self.members = nn.ModuleList(predictor.members)
         self.tasks = {output.name: task_of(output) for output in predictor.info.outputs}
-        self.infos = [get_model_info(member) for member in self.members]
+        self.member_infos = [get_model_info(member) for member in self.members]
         self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
-        # A calibration that all members share is left to the script. The graph applies those that differ by member.
-        member_calibrations = [
-            () if predictor.info.calibration else get_model_info(member).calibration for member in self.members
+        is_calibration_shared = bool(predictor.info.calibration)
+        self.member_calibrations = [
+            {} if is_calibration_shared else {calibration.output: calibration for calibration in info.calibration}
+            for info in self.member_infos
         ]
-        self.fits = [{fit.output: fit for fit in fits} for fits in member_calibrations]
         self.eval()
 
     def forward(self, batch: dict[str, Tensor]) -> list[Tensor]:
@@ -77,38 +88,46 @@ class ExportModule(nn.Module):
         results = []
         for name, task in self.tasks.items():
             raw = [outputs[name].float() for outputs in member_outputs]
-            for index, fits in enumerate(self.fits):
-                if fit := fits.get(name):
-                    value = raw[index]
-                    raw[index] = value * value.new_tensor(fit.slope) + value.new_tensor(fit.intercept)
-            activated = [task.adapt_to(info).activate(value) for info, value in zip(self.infos, raw, strict=True)]
-            for values in (activated, raw):
-                results.append(torch.stack(values).mean(0) if len(values) > 1 else values[0].clone())
+            calibrated = [self._calibrate(value, name, member_index) for member_index, value in enumerate(raw)]
+            activated = [
+                task.adapt_to(info).activate(value) for info, value in zip(self.member_infos, calibrated, strict=True)
+            ]
+            results += [_average_members(activated), _average_members(calibrated)]
         return results
+
+    def _calibrate(self, raw: Tensor, output_name: str, member_index: int) -> Tensor:
+        calibration = self.member_calibrations[member_index].get(output_name)
+        if not calibration:
+            return raw
+        return raw * raw.new_tensor(calibration.slope) + raw.new_tensor(calibration.intercept)
 
     def _run_members(self, batch: dict[str, Tensor]) -> list[dict[str, Tensor]]:
         return [member(dict(batch)) for member in self.members]
 
 
+def _average_members(values: list[Tensor]) -> Tensor:
+    return torch.stack(values).mean(0) if len(values) > 1 else values[0].clone()
+
+
 def convert_to_onnx(
     graph: ExportModule, batch: dict[str, Tensor], dynamic_axes: Mapping[str, tuple[int, ...]]
 ) -> torch.onnx.ONNXProgram:
-    """Trace a graph on a batch. ``dynamic_axes`` lists each input's axes that may vary, if the network allows it.
+    """Trace a module on a batch. ``dynamic_axes`` lists each input's axes that may vary, if the network allows it.
 
     Raises:
         ExportError: the conversion failed.
     """
-    translations = detect_capabilities(graph).collect_onnx_translations()  # a graph may hold only a part of the model
+    # Layers may bring ONNX translations of their own operators. Ask only those in `graph`, perhaps a part of the model.
+    translations = detect_capabilities(graph).collect_onnx_translations()
     try:
         with silence_exporter(), torch.no_grad():
+            dynamic_shapes = {name: dict.fromkeys(dynamic_axes[name], torch.export.Dim.AUTO) for name in batch}
             program = torch.onnx.export(
                 graph,
                 kwargs={"batch": batch},
                 input_names=list(batch),
                 output_names=graph.names,
-                dynamic_shapes={
-                    "batch": {name: dict.fromkeys(dynamic_axes[name], torch.export.Dim.AUTO) for name in batch}
-                },
+                dynamic_shapes={"batch": dynamic_shapes},
                 custom_translation_table=_EXACT_SIGMOIDS | translations,
                 opset_version=OPSET,
                 optimize=False,
@@ -119,7 +138,9 @@ def convert_to_onnx(
     except Exception as error:
         raise ExportError(explain_export_error(error)) from error
     _decompose_softmax(program.model)
-    _clean_up_graph(program)
+    _remove_unused_inputs(program.model)
+    _remove_annotations(program.model)
+    _name_dynamic_axes(program.model)
     return program
 
 
@@ -144,7 +165,8 @@ def _is_almost_neutral(value: ir.Value | None) -> bool:
     """Return whether a value is a scalar constant that is close to 0 or 1, but not equal to it."""
     if value is None or value.const_value is None or value.const_value.size != 1:
         return False
-    return any(0 < abs(value.const_value.numpy().item() - neutral) < 1e-4 for neutral in (0, 1))
+    constant = value.const_value.numpy().item()
+    return any(0 < abs(constant - neutral) < _NEUTRAL_TOLERANCE for neutral in (0, 1))
 
 
 def _decompose_softmax(model: ir.Model) -> None:
@@ -153,45 +175,70 @@ def _decompose_softmax(model: ir.Model) -> None:
     def softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
         return op.Softmax(x, axis=axis)
 
-    def is_over_maps(context: object, x: ir.Value, axis: ir.Attr) -> bool:
-        # True for an axis before the last two, such as the class axis of [B,T,K,H,W].
-        return x.shape is not None and axis.as_int() % len(x.shape) < len(x.shape) - 2
+    def is_per_pixel(context: object, x: ir.Value, axis: ir.Attr) -> bool:
+        """Whether the axis comes before the last two, as the class axis of [B,T,K,H,W] does."""
+        if x.shape is None:
+            return False
+        rank = len(x.shape)
+        axis_from_front = axis.as_int() % rank
+        return axis_from_front < rank - 2
 
     def decomposed_softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
         axes = op.Constant(value_ints=[axis.as_int()])
         powers = op.Exp(op.Sub(x, op.ReduceMax(x, axes)))
         return op.Div(powers, op.ReduceSum(powers, axes))
 
-    pattern.RewriteRule(softmax, decomposed_softmax, is_over_maps).apply_to_model(model)
+    pattern.RewriteRule(softmax, decomposed_softmax, is_per_pixel).apply_to_model(model)
 
 
-def _clean_up_graph(program: torch.onnx.ONNXProgram) -> None:
-    """Name the dynamic axes, and drop unused inputs and the exporter's annotations (stack traces with local paths)."""
-    model = program.model
-    axes = zip(model.graph.inputs[0].shape or (), ("batch", "frames"), strict=False)
-    names = {str(axis): name for axis, name in axes if not isinstance(axis, int)}
-    for unused in [value for value in model.graph.inputs[1:] if not value.uses()]:
-        model.graph.inputs.remove(unused)
+def _remove_unused_inputs(model: ir.Model) -> None:
+    """Remove the inputs that no node reads. The first input, the video, always stays."""
+    unused_inputs = [value for value in model.graph.inputs[1:] if not value.uses()]
+    for value in unused_inputs:
+        model.graph.inputs.remove(value)
+
+
+def _remove_annotations(model: ir.Model) -> None:
+    """Remove the exporter's annotations, which hold stack traces with local paths."""
     for graph in model.graphs():
-        values = [*graph.inputs, *graph.initializers.values(), *(value for node in graph for value in node.outputs)]
-        for element in (graph, *graph, *values):
+        nodes = list(graph)
+        for element in (graph, *nodes, *_list_values(graph)):
             element.metadata_props.clear()
             element.doc_string = None
-        for value in values:
+
+
+def _name_dynamic_axes(model: ir.Model) -> None:
+    """Replace the exporter's symbols in all shapes: ``[s0,s1,3,64,64]`` becomes ``[batch,frames,3,64,64]``."""
+    video_shape = model.graph.inputs[0].shape or ()
+    leading_axes = zip(video_shape, ("batch", "frames"), strict=False)
+    name_by_symbol = {str(size): name for size, name in leading_axes if not isinstance(size, int)}
+    for graph in model.graphs():
+        for value in _list_values(graph):
             if value.shape is not None:
-                value.shape = ir.Shape([names.get(str(axis), axis) for axis in value.shape])
+                value.shape = ir.Shape([name_by_symbol.get(str(size), size) for size in value.shape])
+
+
+def _list_values(graph: ir.Graph) -> list[ir.Value]:
+    """Return all tensors of a graph: its inputs, its weights, and the outputs of its nodes."""
+    node_outputs = [value for node in graph for value in node.outputs]
+    return [*graph.inputs, *graph.initializers.values(), *node_outputs]
 
 
 def find_max_frames(program: torch.onnx.ONNXProgram) -> int | None:
-    """Return the most frames for which the traced code holds; None if there is no limit."""
+    """Return the longest clip for which the traced code is valid; None if there is no limit."""
     exported = program.exported_program
     assert exported is not None
-    video = next(node for node in exported.graph.nodes if node.name == exported.graph_signature.user_inputs[0])
-    frames = video.meta["val"].shape[1]
-    if isinstance(frames, int):
-        return frames
-    limit = frames.node.shape_env.bound_sympy(frames.node.expr).upper
-    return int(limit) if limit.is_Integer and limit < _MAX_REAL_FRAME_LIMIT else None
+    video_name = exported.graph_signature.user_inputs[0]
+    video_node = next(node for node in exported.graph.nodes if node.name == video_name)
+    num_frames = video_node.meta["val"].shape[1]  # "val" is the fake tensor [B,T,C,H,W] that was traced
+    if isinstance(num_frames, int):  # tracing has fixed the length
+        return num_frames
+    # The length is a `torch.SymInt`, for which tracing has recorded a range. Its upper bound may be infinite.
+    symbol = num_frames.node
+    upper_bound = symbol.shape_env.bound_sympy(symbol.expr).upper
+    if upper_bound.is_Integer and upper_bound < _MIN_KERNEL_FRAME_LIMIT:
+        return int(upper_bound)
+    return None
 
 
 def explain_export_error(error: BaseException) -> str:

@@ -3,6 +3,13 @@
 It is rendered from selected fields only, never from a run's whole record, so that no private detail can leak into it.
 ``pack.py`` collects those fields in a `ModelCardContent`, and `render_model_card` turns them into ``README.md``: YAML
 metadata, and then the sections on intended use, model, results, licences and usage.
+
+Three parties contribute to it:
+
+- the *publisher*, who uploads the model, states its intended use and licence (`PublisherStatement`);
+- the *plugin* that implements the architecture names its paper and its licences (``info.spec.card``);
+- the *record* of the training run names the data set and holds the results. A model file may come without its record.
+  The card then calls the training data unknown, and also the initial weights unless the file names them.
 """
 
 import math
@@ -25,7 +32,7 @@ NO_RESULT = "No result is recorded for this file."
 
 @dataclass(frozen=True, kw_only=True)
 class PublisherStatement:
-    """The information that only the publisher can provide. A field is empty if they did not.
+    """The information that only the publisher can provide. A field is empty if it was not stated.
 
     Attributes:
         intended_use: what the model is for.
@@ -69,6 +76,16 @@ class ModelCardContent:
     method: str = ""
 
     @property
+    def has_run_record(self) -> bool:
+        """Whether the record of the training run was available."""
+        return bool(self.dataset)
+
+    @property
+    def architecture_name(self) -> str:
+        """The model's name without its distribution: ``vivim`` for ``medvid-vivim/vivim``."""
+        return self.info.name.partition("/")[2]
+
+    @property
     def data_terms(self) -> str:
         """The licence of the training data according to their plugin; empty if it names none."""
         is_installed = self.dataset in registry().names("dataset")
@@ -77,74 +94,103 @@ class ModelCardContent:
     @property
     def restrictions(self) -> list[str]:
         """The terms, inherited from the training data or the initial weights, that restrict use or are unknown."""
-        weights = self.info.weights
-        known_weights = find_listed_weights(self.info)
-        restrictions = [f"the training data: {self.data_terms}"] if self.data_terms else []
-        if weights and (known_weights is None or known_weights.restricted):
-            restrictions.append(f"{weights['name']}: {weights['terms'] or UNKNOWN}")
+        initial_weights = self.info.weights
+        listed_weights = find_listed_weights(self.info)  # the plugin's entry for the initial weights, if it has one
+        are_weights_unrestricted = listed_weights is not None and not listed_weights.restricted
+        restrictions = []
+        if self.data_terms:
+            restrictions.append(f"the training data: {self.data_terms}")
+        if initial_weights and not are_weights_unrestricted:
+            restrictions.append(f"{initial_weights['name']}: {initial_weights['terms'] or UNKNOWN}")
         if self.remembers_patients:
             restrictions.append("its memory: the weights hold features of patients' videos, and count as patient data")
-        if not self.dataset:
-            subject = "its training data" if weights else "its training data and initial weights"
+        if not self.has_run_record:
+            subject = "its training data" if initial_weights else "its training data and initial weights"
             restrictions.append(f"{subject}: {UNKNOWN}")
         return restrictions
 
 
 def render_model_card(content: ModelCardContent) -> str:
     """Return the text of ``README.md``."""
-    info = content.info
-    plugin_card = info.spec.card
-    intended_use = content.statement.intended_use.strip() or "Not stated by the publisher."
-    result_paragraphs = [paragraph for result in content.results for paragraph in _render_result(result)]
-    outputs_text = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
     paragraphs = [
-        f"# {escape(info.name.partition('/')[2])}: {escape(outputs_text)}",
-        escape(plugin_card.summary),
-        info.variant and f"**This network is** {escape(info.variant)}.",
-        "**This is not a medical device.** No authority has approved it for diagnosis or treatment.",
+        *_render_introduction(content),
         "## Intended use",
-        *map(escape, re.split(r"(?:\r?\n){2,}", intended_use)),
+        *_render_intended_use(content.statement),
         "## Model",
         markdown_table(("", ""), list(_list_model_rows(content))),
         "## Results",
-        *(result_paragraphs or [NO_RESULT]),
+        *_render_results(content.results),
         "## Licences",
-        markdown_table(("of", "terms"), list(_list_licence_rows(content))),
-        *(["Inherited terms apply, whatever the licence of these weights says."] if content.restrictions else []),
+        *_render_licences(content),
         "## Use it",
         _render_usage(content),
         *map(escape, content.missing_file_notes),
     ]
-    return f"---\n{_build_hub_metadata(content).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, paragraphs)) + "\n"
+    body = "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
+    front_matter = _build_hub_metadata(content).to_yaml()
+    return f"---\n{front_matter}\n---\n\n{body}\n"
+
+
+# -- The YAML metadata -------------------------------------------------------------------------------------------------
 
 
 def _build_hub_metadata(content: ModelCardContent) -> ModelCardData:
-    """Return the hub's searchable metadata. A licence is named only if no inherited terms may contradict it."""
-    name = content.info.name.partition("/")[2]
+    """Return the hub's searchable metadata."""
     tasks = sorted({output.task for output in content.info.outputs})
-    # The hub shows a score without its caveats, so only results that have none are listed.
-    scores = [
-        EvalResult(
-            task_type=f"video-{tasks[0]}",
-            dataset_type=result.dataset,
-            dataset_name=f"{result.dataset}, {result.case_count_text}",
-            dataset_split=result.split,
-            metric_type=metric,
-            metric_value=float(f"{value:.4g}"),
-        )
-        for result in content.results
-        if result.scores.patients >= MIN_PATIENTS and not result.caveats
-        for metric, value in result.scores.rows[0].numbers.items()
-        if "/" not in metric and not math.isnan(value)
-    ]
+    scores = list(_list_hub_scores(content.results, tasks))
     return ModelCardData(
         library_name="medvid",
-        license="other" if content.restrictions else content.statement.license.lower() or UNKNOWN,
+        license=_choose_hub_licence(content),
         pipeline_tag="video-classification" if tasks == ["classification"] else None,
-        tags=["medical", "video", name, *tasks],
-        model_name=name,
+        tags=["medical", "video", content.architecture_name, *tasks],
+        model_name=content.architecture_name,
         eval_results=scores or None,
     )
+
+
+def _choose_hub_licence(content: ModelCardContent) -> str:
+    if content.restrictions:  # these inherited terms may contradict the publisher's licence
+        return "other"
+    return content.statement.license.lower() or UNKNOWN
+
+
+def _list_hub_scores(results: Sequence[PublishedResult], tasks: Sequence[str]) -> Iterator[EvalResult]:
+    """Yield the model's overall scores. The hub cannot show caveats beside them, so results with any are left out."""
+    for result in results:
+        if result.scores.patients < MIN_PATIENTS or result.caveats:
+            continue
+        model_scores = result.scores.rows[0].numbers
+        for metric, value in model_scores.items():
+            is_component = "/" in metric  # such as "dice/lv"
+            if is_component or math.isnan(value):
+                continue
+            yield EvalResult(
+                task_type=f"video-{tasks[0]}",
+                dataset_type=result.dataset,
+                dataset_name=f"{result.dataset}, {result.case_count_text}",
+                dataset_split=result.split,
+                metric_type=metric,
+                metric_value=float(f"{value:.4g}"),
+            )
+
+
+# -- The sections of the text, in order. Each `_render_…` function returns Markdown. -----------------------------------
+
+
+def _render_introduction(content: ModelCardContent) -> list[str]:
+    info = content.info
+    outputs_text = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
+    paragraphs = [f"# {escape(content.architecture_name)}: {escape(outputs_text)}", escape(info.spec.card.summary)]
+    if info.variant:  # how the network differs from the published one of this name
+        paragraphs.append(f"**This network is** {escape(info.variant)}.")
+    paragraphs.append("**This is not a medical device.** No authority has approved it for diagnosis or treatment.")
+    return paragraphs
+
+
+def _render_intended_use(statement: PublisherStatement) -> list[str]:
+    text = statement.intended_use.strip() or "Not stated by the publisher."
+    paragraphs = re.split(r"(?:\r?\n){2,}", text)  # at blank lines
+    return [escape(paragraph) for paragraph in paragraphs]
 
 
 def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
@@ -152,7 +198,7 @@ def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     info = content.info
     plugin_card = info.spec.card
     yield "architecture", f"{info.name} {info.version}"
-    yield "initial weights", info.weights.get("name") or ("random" if content.dataset else UNKNOWN)
+    yield "initial weights", info.weights.get("name") or ("random" if content.has_run_record else UNKNOWN)
     if plugin_card.paper:
         yield "paper", plugin_card.paper
     if plugin_card.upstream:
@@ -165,11 +211,12 @@ def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     if info.rate:
         yield "frames per second that it analyses", f"{info.rate:g}"
     if info.fps:
-        yield "frames per second in training", " to ".join(dict.fromkeys(f"{rate:g}" for rate in info.fps))
+        distinct_rates = dict.fromkeys(f"{rate:g}" for rate in info.fps)  # the lowest and the highest
+        yield "frames per second in training", " to ".join(distinct_rates)
     if info.pooling:
         yield "predictions", f"one per study, pooled by {info.pooling['pool']}"
-    for fit in info.calibration:
-        yield f"calibration of {fit.output}", f"on {fit.cases}"
+    for calibration in info.calibration:
+        yield f"calibration of {calibration.output}", f"on {calibration.cases}"
     yield "training data", _describe_training_data(content)
     if content.method:
         yield "trained by", content.method
@@ -181,7 +228,7 @@ def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
 
 
 def _describe_training_data(content: ModelCardContent) -> str:
-    if not content.dataset:
+    if not content.has_run_record:
         return UNKNOWN
     if not content.info.synthetic:
         source = f"files in the {content.dataset} layout"
@@ -193,41 +240,76 @@ def _describe_training_data(content: ModelCardContent) -> str:
     return f"{source}; videos: {counts}"
 
 
+def _render_results(results: Sequence[PublishedResult]) -> list[str]:
+    if not results:
+        return [NO_RESULT]
+    return [paragraph for result in results for paragraph in _render_result(result)]
+
+
 def _render_result(result: PublishedResult) -> list[str]:
     """Return the Markdown paragraphs of one result: title, warnings and table of metrics."""
     title = f"### {escape(result.dataset)}, {escape(result.split)}: {result.case_count_text}"
     if result.scores.patients < MIN_PATIENTS:
         return [title, f"Omitted: a result on fewer than {MIN_PATIENTS} patients reveals too much about each of them."]
+    return [title, escape(" ".join(result.caveats)), _render_score_table(result)]
+
+
+def _render_score_table(result: PublishedResult) -> str:
+    """Return a table with a line for each metric, and a column for the model and for each baseline."""
     scores = result.scores
-    names = [name for name in scores.names if scores.rows[0][name].is_defined]
-    rows = [(metric_name(name), *(number(row[name].value) for row in scores.rows_and_baselines)) for name in names]
-    column_titles = [
-        *("model", "model, live")[: len(scores.rows)],
-        *(f"baseline: {row.label}" for row in scores.baselines.values()),
-    ]
-    return [title, escape(" ".join(result.caveats)), markdown_table(("metric", *column_titles), rows)]
+    # Each of the "rows" of `scores` is one column here: the model on whole videos, and perhaps also on a live stream.
+    model_scores = scores.rows[0]
+    model_titles = ("model", "model, live")[: len(scores.rows)]
+    baseline_titles = [f"baseline: {baseline.label}" for baseline in scores.baselines.values()]
+    lines = []
+    for metric in scores.names:
+        if model_scores[metric].is_defined:
+            values = [number(column[metric].value) for column in scores.rows_and_baselines]
+            lines.append((metric_name(metric), *values))
+    return markdown_table(("metric", *model_titles, *baseline_titles), lines)
+
+
+def _render_licences(content: ModelCardContent) -> list[str]:
+    paragraphs = [markdown_table(("of", "terms"), list(_list_licence_rows(content)))]
+    if content.restrictions:
+        paragraphs.append("Inherited terms apply, whatever the licence of these weights says.")
+    return paragraphs
 
 
 def _list_licence_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     """Yield the subject and the terms of each row in the table of licences."""
+    yield "these weights", content.statement.license or f"{UNKNOWN}: the publisher stated none"
+    yield from _list_initial_weights_rows(content)
+    yield "training data", _describe_data_licence(content)
+    yield "code", content.info.spec.card.code_license or UNKNOWN
+
+
+def _list_initial_weights_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
+    """Yield the rows on the licence of the weights that training started from."""
     weights = content.info.weights
-    plugin_card = content.info.spec.card
-    statement = content.statement
-    yield "these weights", statement.license or f"{UNKNOWN}: the publisher stated none"
+    if not weights and content.has_run_record:
+        yield "initial weights", "none: trained from scratch"
+        return
     if weights:
         pretraining_data = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
         yield f"initial weights: {weights['name']}{pretraining_data}", weights["terms"] or UNKNOWN
     else:
-        yield "initial weights", "none: trained from scratch" if content.dataset else UNKNOWN
-    may_have_initial_weights = bool(weights) or not content.dataset
-    if plugin_card.weights_license and may_have_initial_weights and not find_listed_weights(content.info):
-        yield "weights for this architecture, according to its plugin", plugin_card.weights_license
-    data_terms = [content.data_terms] if content.data_terms else []
-    if statement.data_license:
-        data_terms.append(f"according to the publisher: {statement.data_license}")
-    without_terms = "synthetic; no terms stated" if content.info.synthetic else UNKNOWN
-    yield "training data", "; ".join(data_terms) or without_terms
-    yield "code", plugin_card.code_license or UNKNOWN
+        yield "initial weights", UNKNOWN
+    # If the plugin does not list these very weights, its general terms for weights may apply.
+    general_terms = content.info.spec.card.weights_license
+    if general_terms and not find_listed_weights(content.info):
+        yield "weights for this architecture, according to its plugin", general_terms
+
+
+def _describe_data_licence(content: ModelCardContent) -> str:
+    terms = []
+    if content.data_terms:
+        terms.append(content.data_terms)
+    if content.statement.data_license:
+        terms.append(f"according to the publisher: {content.statement.data_license}")
+    if terms:
+        return "; ".join(terms)
+    return "synthetic; no terms stated" if content.info.synthetic else UNKNOWN
 
 
 def _render_usage(content: ModelCardContent) -> str:
