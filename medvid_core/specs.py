@@ -5,6 +5,10 @@
   that shares a task with it, such as ``segmentation``.
 - A `Card` says where a component comes from. The remaining specs are for rarer additions, such as commands.
 
+A *case* is one video with its annotation, and a *clip* is a few frames cut from it. A *stream* is one named input in a
+batch, such as ``video`` or optical flow; *streaming* is unrelated, and means running on live video. A *run* is one
+training. Its *settings* have dotted keys, as in ``optimizer.lr=1e-4``.
+
 A run's settings come from several sources. A model's *recipe* holds its default training settings, and a *preset* is a
 named variation of it. The *plan* (``preset=auto``) chooses a `Candidate` network and further settings from the data
 and the time budget. A *method* (`PublishedMethod`) reproduces the setup of a paper.
@@ -80,7 +84,10 @@ class OutputSpec:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as plain data. An empty ``lesions`` is omitted, since stored hashes cover the keys."""
-        return {name: value for name, value in vars(self).items() if value or name != "lesions"}
+        fields = dict(vars(self))
+        if not self.lesions:
+            del fields["lesions"]
+        return fields
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> OutputSpec:
@@ -90,7 +97,7 @@ class OutputSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class ClipSpec:
-    """The input of a model. A clip is a short run of frames that is cut from a video.
+    """The input of a model. A clip is a short sequence of frames that is cut from a video.
 
     Attributes:
         frames: the clip length T that the model was designed for. It is the default of the setting ``clip.frames``.
@@ -171,7 +178,8 @@ class Weights:
     def download(self) -> str:
         """What ``--weights NAME`` downloads, in a few words for the lists of weights."""
         if not self.address:
-            return "none: a web page, get the file by hand" if "://" in self.page else "none: bring your own file"
+            has_web_page = "://" in self.page
+            return "none: a web page, get the file by hand" if has_web_page else "none: bring your own file"
         size = f" of {self.megabytes:,} MB" if self.megabytes else ""
         return f"file{size}, {'verified by checksum' if self.sha256 else 'unverified (no checksum)'}"
 
@@ -217,64 +225,78 @@ class Candidate:
     Costs are seconds of one CPU core per million input pixels (frames · height · width). They are a first guess,
     which the plan corrects by timing the network on the user's machine.
 
-    A candidate trains on frames of one of three kinds. The last two serve fine masks, and are chosen only if the
-    resized frames of other candidates would lose the detail of the masks:
+    A candidate trains on frames of one of three kinds:
 
     1. whole frames, resized to one of ``sides``;
     2. whole frames, at whichever size keeps the detail of the masks, if ``sides`` is empty;
     3. patches of the frames, if ``patches`` is given. ``sides`` then has no effect.
 
+    The plan prefers the first kind. It takes the others only for masks so fine that resizing would lose their detail.
+
     Attributes:
         summary: what it is, in a few words. The plan prints it.
         settings: the settings of the network and its training. The plan leaves these keys alone.
-        weights: the name of its initial weights in the model's card; empty for random weights.
-        tasks: the tasks that it is meant for; empty for all of the model's tasks.
-        sides: the side lengths, in pixels and in rising order, of the square frames that it can work on.
-        frames: the longest clip that is worth giving it.
-        cost: the cost of a training step, forward and backward, without ``encoder_cost``.
-        encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
-            none. Such a network is trained on the same clips in every epoch, at most with ``augment.variants``.
-        least_steps: the number of optimiser steps that it needs. If the time budget allows fewer, the plan prefers
-            other candidates.
-        least_patients: the minimum number of training patients for which it is chosen.
-        output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.
-        patches: the side lengths, in rising order, of the patches that it can train on.
         if_still: further settings that apply if the masks hardly move from frame to frame.
+        weights: the name of its initial weights in the model's card; empty for random weights.
+
+        sides: the side lengths, in pixels and in rising order, of the square frames that it can work on.
+        patches: the side lengths, in rising order, of the patches that it can train on.
+        allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
+        output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.
+        frames: the longest clip that is worth giving it.
         span_s: the duration of a clip in seconds, for videos that have one label, or masks throughout. With 0, the plan
             chooses it. With infinity, a clip spans a whole video, and the candidate is chosen if and only if the videos
             are long.
+
+        cost: the cost of a training step, forward and backward, without ``encoder_cost``.
+        encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
+            none. Such a network is trained on the same clips in every epoch, at most with ``augment.variants``.
         memory: the gigabytes of activations that a training step keeps for its backward pass, per million pixels.
+
+        tasks: the tasks that it is meant for; empty for all of the model's tasks.
+        least_steps: the number of optimiser steps that it needs. If the time budget allows fewer, the plan prefers
+            other candidates.
+        least_patients: the minimum number of training patients for which it is chosen.
+        is_fallback: whether it loses a tie. Among candidates with the same weights, the plan keeps those that
+            contradict the user's ``model.…`` settings least; a fallback is kept only if no other does as well.
+
         inspect: a reference to a function that chooses further settings of this network, in one of two forms.
             ``(outline) -> choices`` gets the planner's ``Outline`` and must be quick.
             ``(training cases, settings) -> Choice`` is called only for the chosen candidate, and may read the videos.
             The command ``preprocess`` calls the first candidate's function, and passes ``only_measures=True`` if the
             function has that parameter.
-        is_fallback: whether it loses a tie. Among candidates with the same weights, the plan keeps those that
-            contradict the user's ``model.…`` settings least; a fallback is kept only if no other does as well.
         refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
             once it is built. ``draft`` holds the run's settings before the plan is applied.
-        allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
     """
 
+    # The network
     summary: str
     settings: Settings = field(default_factory=dict)
+    if_still: Settings = field(default_factory=dict)
     weights: str = ""
-    tasks: tuple[str, ...] = ()
+
+    # The size and length of its clips
     sides: tuple[int, ...] = (128, 160, 192, 224, 256)
+    patches: tuple[int, ...] = ()
+    allows_patches: bool = False
+    output_stride: int = 1
     frames: int = 8
+    span_s: float = 0.0
+
+    # Time and memory
     cost: float = 5.0
     encoder_cost: float = 0.0
+    memory: float = 1.0
+
+    # When the plan may choose it
+    tasks: tuple[str, ...] = ()
     least_steps: int = 500
     least_patients: int = 0
-    output_stride: int = 1
-    patches: tuple[int, ...] = ()
-    if_still: Settings = field(default_factory=dict)
-    span_s: float = 0.0
-    memory: float = 1.0
-    inspect: str = ""
     is_fallback: bool = False
+
+    # Functions that the plan calls
+    inspect: str = ""
     refine: str = ""
-    allows_patches: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,9 @@ A `Metric` gets a few frames at a time (`ScoredFrames`), and its values are redu
 A `CaseMetric` gets all predictions of a case at once (`ScoredCase`), and has only ``per_case`` and ``summarise``.
 medvid's evaluation calls these methods. In a user's own loop, both kinds can also be called on batches.
 
-A *case* is one video, and its *row* holds its values by column, such as ``{"dice": 0.91, "dice/lv": 0.93}``.
+A *case* is one video, and its *row* holds its values by *column*, such as ``{"dice": 0.91, "dice/lv": 0.93}``. An
+*output* is one thing that the model predicts: ``self.outputs`` describes those that a metric measures (`OutputSpec`),
+and an argument ``outputs`` beside a ``batch`` holds the model's tensors for them, by name. T is the number of frames.
 
 Reports import this module, so it imports torch only where tensors are made.
 """
@@ -89,7 +91,7 @@ class CaseMetric(_BatchMetric):
     Attributes:
         outputs: what it measures: all outputs whose task its `MetricSpec` names.
         name: the name given by its `MetricSpec`; all its columns begin with it.
-        of_alarms: whether it needs `ScoredCase.alarms`.
+        of_alarms: whether it needs the thresholds at which anomaly scores raise an alarm, `ScoredCase.alarms`.
     """
 
     name = ""
@@ -114,14 +116,15 @@ class CaseMetric(_BatchMetric):
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the metric over all cases, by default the mean of their own values."""
         rows = [self.per_case(case) for case in cases]
-        names = dict.fromkeys(name for row in rows for name in row)
-        return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
+        return _average_columns(rows, _list_columns(rows))
 
     def _score_clip(self, clip: PredictedClip) -> ScoredCase | None:
         true_targets, true_frame_targets = clip.collect_ground_truth(self.outputs)
         if not true_targets and not true_frame_targets:
             return None
-        histories = clip.sample.get("history", {})  # row 0 is the latest visit, and column 0 its value
+        # A forecast is compared with the patient's last measurement. A history has a row for each earlier visit, the
+        # latest first, and the measured value in column 0.
+        histories = clip.sample.get("history", {})
         latest_values = {name: history[0, :1].double().numpy() for name, history in histories.items()}
         return ScoredCase(
             case_id=clip.case.case_id,
@@ -182,9 +185,9 @@ class Metric(_BatchMetric):
         """
 
     def summarise(self, rows: Sequence[Row]) -> dict[str, float]:
-        """Return the metric over all cases."""
-        names = dict.fromkeys(name for row in rows for name in row if name.split("/")[0] == self.name)
-        return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
+        """Return the metric over all cases. The rows may also hold the columns of other metrics."""
+        own_columns = [column for column in _list_columns(rows) if column.split("/")[0] == self.name]
+        return _average_columns(rows, own_columns)
 
     def _score_clip(self, clip: PredictedClip) -> tuple[Mapping[str, Any], Case] | None:
         import torch
@@ -236,6 +239,15 @@ def compute_frame_values(metric: Metric, frames: ScoredFrames) -> Mapping[str, T
     return values
 
 
+def _list_columns(rows: Sequence[Row]) -> list[str]:
+    """Return the columns that occur in any row, in the order of their first occurrence."""
+    return list(dict.fromkeys(column for row in rows for column in row))
+
+
+def _average_columns(rows: Sequence[Row], columns: Sequence[str]) -> dict[str, float]:
+    return {column: mean([row.get(column, math.nan) for row in rows]) for column in columns}
+
+
 def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
     """Return the mean of the values that are not NaN; NaN if there is none."""
     array = np.asarray(values, np.float64)
@@ -245,5 +257,5 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
 
 def compute_confusion_matrix(true: npt.NDArray[Any], predicted: npt.NDArray[Any], num_classes: int) -> Integers:
     """Return how often class i was predicted as j, [K,K], from class indices [N]."""
-    pair_codes = true.astype(np.int64) * num_classes + predicted.astype(np.int64)
-    return np.bincount(pair_codes, minlength=num_classes * num_classes).reshape(num_classes, num_classes)
+    flat_indices = true.astype(np.int64) * num_classes + predicted.astype(np.int64)  # of cell (i, j) in the matrix
+    return np.bincount(flat_indices, minlength=num_classes * num_classes).reshape(num_classes, num_classes)

@@ -2,17 +2,25 @@
 
 `train_step` does the following:
 
-1. It calls ``before_step`` of the network and the loss, and lets the trainer's `TrainingMethod` change the clips. It
-   drops those that could not be read, and counts the labels in what remains (`medvid_core.training.counting`).
+1. It calls ``before_step`` of the network and the loss. A plugin's `TrainingMethod`, such as semi-supervised training,
+   may then change the clips. Clips that could not be read are dropped, and the labels of the others are counted.
 2. It passes each micro-batch forward and backward, so that the gradients accumulate. If the GPU's memory runs out,
    `Trainer.run_passes` may begin again with smaller micro-batches.
 3. It clips the gradients if that is configured, and updates the weights and their exponential moving average (EMA).
 
 A step never synchronises with the GPU. The values to log are read later (`medvid_core.training.values`).
 
-Some functions here are called through a field of the trainer: ``trainer.run_update(update_weights, trainer, lr)`` is by
-default just ``update_weights(trainer, lr)``. The package ``medvid`` replaces these ``run_…`` fields to add CUDA graphs
-and the recovery from a lack of memory, among other things.
+The trainer has four *wrappers*, its ``run_…`` fields. Each gets a function and its arguments, and by default
+just calls it: ``trainer.run_update(update_weights, trainer, lr)`` is ``update_weights(trainer, lr)``. The package
+``medvid`` sets other wrappers, for the purposes on the right::
+
+    train_step
+        run_passes → compute_gradients                    retries if memory runs out
+            run_accumulation → _accumulate_gradients      may substitute another loss
+                run_micro_batch → backpropagate           may replay a CUDA graph
+        run_update → update_weights                       may replay a CUDA graph
+
+``trainer.network`` is the plain module; ``trainer.model`` is it inside DistributedDataParallel, if that is used.
 
 A loss has one or more named terms, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
 gives a *count* for each term, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
@@ -75,22 +83,22 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     """
     step = trainer.state.step
     _set_learning_rate(trainer, lr)
-    for listener in trainer.listeners:
+    for listener in trainer.listeners:  # such as the network and the loss
         listener.call_before_step(step, trainer.batches.last_step)
-    micro_batches = [_change_batch(trainer, batch, index) for index, batch in enumerate(micro_batches)]
+    micro_batches = [_apply_training_method(trainer, batch, index) for index, batch in enumerate(micro_batches)]
 
     forward_and_backward = partial(compute_gradients, trainer, stop=stop)
-    losses, counts, stop_requested = trainer.run_passes(forward_and_backward, micro_batches)
+    results: PassResults = trainer.run_passes(forward_and_backward, micro_batches)
     trainer.strategy.sync_gradients()
 
     gradient_norm = trainer.run_update(update_weights, trainer, lr)
-    values = _collect_logged_values(trainer, losses, list(counts), gradient_norm, micro_batches)
+    values = _collect_logged_values(trainer, results, gradient_norm, micro_batches)
     trainer.optimizer.zero_grad()
     for listener in trainer.listeners:
         listener.call_after_step(step + 1)
     if trainer.average is not None:
         update_ema(trainer.average, trainer.network, compute_ema_decay(trainer.train.ema, step))
-    return values, stop_requested
+    return values, results.is_stop_requested
 
 
 def compute_gradients(trainer: Trainer, micro_batches: list[Batch], stop: bool = False) -> PassResults:
@@ -100,7 +108,7 @@ def compute_gradients(trainer: Trainer, micro_batches: list[Batch], stop: bool =
     return PassResults(losses, prepared.counts, prepared.is_stop_requested)
 
 
-def _change_batch(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Batch:
+def _apply_training_method(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Batch:
     """Apply the `TrainingMethod` to a micro-batch, with reproducible random numbers."""
     accelerator = trainer.accelerator
     step = trainer.state.step
@@ -185,7 +193,7 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
         for module in network.modules()
         if isinstance(module, nn.modules.batchnorm._BatchNorm)
         and module.training
-        # SyncBatchNorm exchanges statistics only in training mode, so the other processes would wait forever.
+        # SyncBatchNorm exchanges statistics only in training mode. If it were frozen, the other processes would hang.
         and not isinstance(module, nn.SyncBatchNorm)
     ]
     try:
@@ -245,18 +253,17 @@ def _clip_gradients(trainer: Trainer) -> Tensor:
 
 
 def _collect_logged_values(
-    trainer: Trainer,
-    losses: Mapping[str, Tensor],
-    terms: Sequence[str],
-    gradient_norm: Tensor,
-    micro_batches: Sequence[Batch],
+    trainer: Trainer, results: PassResults, gradient_norm: Tensor, micro_batches: Sequence[Batch]
 ) -> StepValues:
-    """Add up the terms of the loss over all processes, and send them to the host with the gradient norm."""
+    """Add up the terms of the loss over all processes, and pack them with the gradient norm into one tensor."""
+    terms = list(results.counts)  # those of all processes; this one may lack some
     zero = torch.zeros((), device=trainer.accelerator.device)
-    summed = sum_over_processes(trainer, torch.stack([losses.get(term, zero) for term in terms]))
-    numbers = torch.cat([summed, send(gradient_norm, summed.device)[None]])
+    local_losses = torch.stack([results.losses.get(term, zero) for term in terms])
+    total_losses = sum_over_processes(trainer, local_losses)
+    gradient_norm = send(gradient_norm, total_losses.device)
+    numbers = torch.cat([total_losses, gradient_norm.unsqueeze(0)])  # [term 1, …, term n, gradient norm]
     case_ids = [case_id for batch in micro_batches for case_id in batch["case_id"]]
-    values = StepValues(trainer, numbers, terms, local_terms=list(losses), case_ids=case_ids)
+    values = StepValues(trainer, numbers, terms, local_terms=list(results.losses), case_ids=case_ids)
     if not numbers.is_cuda:  # nothing is gained by reading them later
         values.read()
     return values

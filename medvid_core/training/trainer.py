@@ -1,11 +1,15 @@
 """The objects that the training loop works with.
 
 - `Trainer` holds the clips, the network, the loss, the optimiser and the scorer.
-- `TrainingState` is its progress, which checkpoints store beside the weights.
+- `RunContext`, its base class, holds the device, the output folder and the display.
+- `TrainingState` is the trainer's progress, which checkpoints store beside the weights.
 - `Strategy` is the interface to distributed training.
 
 The package ``medvid`` builds a `Trainer` from a run's settings, and passes it to
 `medvid_core.training.loop.train_loop`. The trainer itself is mostly data: the functions of this package do the work.
+
+A *run* is one training with its output folder, a *case* is one video with its annotation, and a *clip* is a few frames
+cut from it. A *step* is one update of the weights; its batch may be divided into *micro-batches* to save memory.
 """
 
 import math
@@ -122,10 +126,12 @@ class RunContext:
 
     def note(self, line: Note, kind: LineKind = "message") -> None:
         """Show a message and keep it in the run's record, unless it is there already."""
-        notes = self.run.record.get("notes", [])
-        if str(line) not in notes:
-            self.progress.note(Remark("note", str(line)) if kind == "detail" else line)
-            self.run.update(notes=[*notes, str(line)])
+        text = str(line)
+        recorded_notes = self.run.record.get("notes", [])
+        if text in recorded_notes:
+            return
+        self.progress.note(Remark("note", text) if kind == "detail" else line)
+        self.run.update(notes=[*recorded_notes, text])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,30 +184,41 @@ class Trainer(RunContext):
         explain_divergence: returns the likely cause of a non-finite loss or gradient at a step, counted from 1.
     """
 
+    # Data and settings
     seed: int
     train: LoopConfig
     dataset: TrainingClips
     batches: RankBatchSampler
+    workers: int = 0
+
+    # Network
     network: nn.Module
     model: nn.Module
     outputs: tuple[OutputSpec, ...]
+    average: nn.Module | None = None
+    base: FrozenWeightsFile | None = None
+
+    # Optimisation
     loss: Loss
     loss_name: str
+    loss_module: nn.Module | None = None
     optimizer: torch.optim.Optimizer
     clip_norm: float
     learning_rate: Callable[[int], float]
     strategy: Strategy
+
+    # Validation
     validation_cases: Sequence[Case]
     scorer: BaseScorer
     higher_is_better: bool
-    observers: Observers
     keeps_last: bool = False
-    workers: int = 0
+
+    # Plugins
+    observers: Observers
     method: TrainingMethod = field(default_factory=TrainingMethod)
     listeners: Sequence[OptionalMethods] = ()
-    average: nn.Module | None = None
-    loss_module: nn.Module | None = None
-    base: FrozenWeightsFile | None = None
+
+    # Extension points
     run_passes: Callable[..., Any] = operator.call
     run_accumulation: Callable[..., dict[str, Tensor]] = operator.call
     run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call

@@ -1,4 +1,17 @@
-"""The plugin's entry point: it registers CNN-Mamba and its baselines. Imports no torch."""
+"""The plugin's entry point: it registers CNN-Mamba and its baselines. Imports no torch.
+
+The models form three families: a timm encoder on each frame with a temporal network behind it (``cnn-mamba``, ``cnn``,
+``cnn-gru``, ``cnn-transformer``, ``cnn-tcn``), a 3D network (``r2plus1d``), and spiking networks (``snn``,
+``cnn-snn``). Each is described by a `ModelSpec`, which holds among other things:
+
+- the *recipe*, its default training settings;
+- *presets*, named changes to the recipe: ``tiny`` for tests, ``small`` for a quick run, and ``full``;
+- *candidates*, the configurations from which ``preset=auto`` chooses one that suits the data and the time budget;
+- *importers*, the functions that load each kind of pretrained weights;
+- a *card* with its summary, paper and licence.
+
+Code is named by references, ``"module:attribute"``, and is imported only when it is used.
+"""
 
 from dataclasses import replace
 
@@ -10,6 +23,8 @@ MEDVID_PLUGIN_API = (2, 11)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _TASKS = (*_CLIP_TASKS, "frame_classification", "instants", "anomaly")
+
+# -- Settings ----------------------------------------------------------------------------------------------------------
 
 _CLIP = ClipSpec(frames=32, size=(112, 112))
 
@@ -82,6 +97,8 @@ _ECHONET_PRESET: Settings = {
 _SHARD_UNITS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeResidual", "ConvNeXtBlock", "Block")
 """The class names of repeated blocks, by which a network is sharded: ours, and those of timm's common networks."""
 
+# -- Cards -------------------------------------------------------------------------------------------------------------
+
 _CNN_MAMBA_CARD = Card(
     summary=(
         "An image network on each frame, optionally a second one on the changes between frames, and Mamba "
@@ -137,41 +154,105 @@ _CNN_SNN_CARD = Card(
 )
 
 
+# -- Specs -------------------------------------------------------------------------------------------------------------
+
+
+@hookimpl
+def medvid_models() -> list[ModelSpec]:
+    """Register CNN-Mamba and the baselines that it is compared with."""
+    return [
+        _make_cnn_mamba_spec(),
+        _make_encoder_spec(
+            "cnn", build="build_cnn", config="CNNConfig", card=_CNN_CARD, small_sizes={}, streaming=True
+        ),
+        _make_encoder_spec(
+            "cnn-gru",
+            build="build_cnn_gru",
+            config="CNNGRUConfig",
+            card=_GRU_CARD,
+            small_sizes={"model.layers": 1},
+            streaming=True,
+        ),
+        _make_encoder_spec(
+            "cnn-transformer",
+            build="build_cnn_transformer",
+            config="CNNTransformerConfig",
+            card=_TRANSFORMER_CARD,
+            small_sizes={"model.layers": 2, "model.heads": 4},
+        ),
+        _make_encoder_spec(
+            "cnn-tcn",
+            build="build_cnn_tcn",
+            config="CNNTCNConfig",
+            card=_TCN_CARD,
+            small_sizes={"model.layers": 6, "model.stages": 2, "model.stage_width": 32},
+        ),
+        _make_r2plus1d_spec(),
+        _make_spiking_spec("snn", config="SNNConfig", cost=0.45, card=_SNN_CARD),
+        _make_spiking_spec("cnn-snn", config="CNNSNNConfig", cost=0.4, card=_CNN_SNN_CARD),
+    ]
+
+
+def _make_cnn_mamba_spec() -> ModelSpec:
+    """Return the spec of CNN-Mamba, which also has predefined comparisons (``compare --table``)."""
+    from medvid_cnn_mamba.tables import TABLES
+
+    spec = _make_encoder_spec(
+        "cnn-mamba",
+        build="build_cnn_mamba",
+        config="CNNMambaConfig",
+        card=_CNN_MAMBA_CARD,
+        small_sizes={"model.layers": 2},
+        streaming=True,
+        has_decoder=True,
+    )
+    return replace(spec, variant="medvid_cnn_mamba.candidates:describe_variant", tables=TABLES)
+
+
 def _make_encoder_spec(
-    name: str, build: str, config: str, card: Card, streaming: bool = False, **sizes: int
+    name: str,
+    *,
+    build: str,
+    config: str,
+    card: Card,
+    small_sizes: Settings,
+    streaming: bool = False,
+    has_decoder: bool = False,
 ) -> ModelSpec:
     """Return the spec of a model that consists of a timm encoder and a temporal network.
 
     Args:
         name: the model's name.
-        build: the name of its builder function in ``network``.
-        config: the name of its settings class in ``config``.
+        build: the name of its builder function in the module ``network``.
+        config: the name of its settings class in the module ``config``.
         card: its model card.
+        small_sizes: the size of its temporal network in the presets ``tiny`` and ``small`` and in its candidates; empty
+            if it has no temporal network.
         streaming: whether it can predict frame by frame.
-        sizes: the sizes of its temporal network in the presets ``tiny`` and ``small`` and in plans. A small temporal
-            network also gets the changes between frames as input, because it would otherwise need far more videos.
+        has_decoder: whether it supports ``model.decoder``, which revises the frames' classes over a whole recording.
     """
     from medvid_cnn_mamba.candidates import WEIGHTS, list_encoder_candidates
 
-    size_settings = {f"model.{key}": value for key, value in sizes.items()}
-    small_settings = {"model.width": 96, **size_settings, "model.motion": bool(sizes)}
+    has_temporal_network = bool(small_sizes)
+    # A small temporal network also gets the changes between frames, because it would otherwise need far more videos.
+    small_settings = {"model.width": 96, **small_sizes, "model.motion": has_temporal_network}
     return ModelSpec(
         name=name,
         tasks=_TASKS,
         build=f"medvid_cnn_mamba.network:{build}",
         config=f"medvid_cnn_mamba.config:{config}",
         presets={
-            "tiny": {**_TINY_PRESET, "model.encoder": "test_resnet", "model.width": 16, **size_settings},
+            "tiny": {**_TINY_PRESET, "model.encoder": "test_resnet", "model.width": 16, **small_sizes},
             "small": {**_SMALL_PRESET, "model.encoder": "test_resnet", **small_settings},
             "full": {},
         },
-        candidates=list_encoder_candidates(small_settings, has_decoder=name == "cnn-mamba"),
+        candidates=list_encoder_candidates(small_settings, has_decoder=has_decoder),
         implies="medvid_cnn_mamba.candidates:get_implied_settings",
-        recognises=TIMM,
-        inherits_clips=False,
+        recognises=TIMM,  # --weights also takes timm's weights that the card does not list
+        inherits_clips=False,  # a preset's clip settings override those of a model file in --weights
         streaming=streaming,
         shard_units=_SHARD_UNITS,
-        capturable=True,
+        capturable=True,  # training may replay it as a CUDA graph
         clip=_CLIP,
         recipe=_RECIPE,
         importers=_IMPORTERS,
@@ -180,7 +261,7 @@ def _make_encoder_spec(
 
 
 def _make_spiking_spec(name: str, config: str, cost: float, card: Card) -> ModelSpec:
-    """Return the spec of a spiking network. ``cost`` is the `Candidate.cost` of its small configuration."""
+    """Return the spec of a spiking network. ``cost`` is its small size's CPU seconds per million training pixels."""
     from medvid_cnn_mamba.candidates.general import make_scratch_candidate
 
     return ModelSpec(
@@ -197,44 +278,27 @@ def _make_spiking_spec(name: str, config: str, cost: float, card: Card) -> Model
     )
 
 
-@hookimpl
-def medvid_models() -> list[ModelSpec]:
-    """Register CNN-Mamba and the baselines that it is compared with."""
+def _make_r2plus1d_spec() -> ModelSpec:
     from medvid_cnn_mamba.candidates.general import make_scratch_candidate
-    from medvid_cnn_mamba.tables import TABLES
 
-    cnn_mamba = _make_encoder_spec(
-        "cnn-mamba", "build_cnn_mamba", "CNNMambaConfig", _CNN_MAMBA_CARD, streaming=True, layers=2
+    return ModelSpec(
+        name="r2plus1d",
+        tasks=_CLIP_TASKS,
+        build="medvid_cnn_mamba.network.r2plus1d:R2Plus1D",
+        config="medvid_cnn_mamba.config:R2Plus1DConfig",
+        presets={
+            "tiny": {**_TINY_PRESET, **_TINY_R2PLUS1D},
+            "small": {**_SMALL_PRESET, **_SMALL_R2PLUS1D},
+            "full": {},
+            "echonet": _ECHONET_PRESET,
+        },
+        candidates=(make_scratch_candidate(_SMALL_R2PLUS1D, cost=1.8),),
+        shard_units=_SHARD_UNITS,
+        clip=_CLIP,
+        recipe=_RECIPE,
+        importers={
+            "kinetics": "medvid_cnn_mamba.importer:import_kinetics",
+            "echonet": "medvid_cnn_mamba.importer:import_echonet",
+        },
+        card=_R2PLUS1D_CARD,
     )
-    return [
-        replace(cnn_mamba, variant="medvid_cnn_mamba.candidates:describe_variant", tables=TABLES),
-        _make_encoder_spec("cnn", "build_cnn", "CNNConfig", _CNN_CARD, streaming=True),
-        _make_encoder_spec("cnn-gru", "build_cnn_gru", "CNNGRUConfig", _GRU_CARD, streaming=True, layers=1),
-        _make_encoder_spec(
-            "cnn-transformer", "build_cnn_transformer", "CNNTransformerConfig", _TRANSFORMER_CARD, layers=2, heads=4
-        ),
-        _make_encoder_spec("cnn-tcn", "build_cnn_tcn", "CNNTCNConfig", _TCN_CARD, layers=6, stages=2, stage_width=32),
-        ModelSpec(
-            name="r2plus1d",
-            tasks=_CLIP_TASKS,
-            build="medvid_cnn_mamba.network.r2plus1d:R2Plus1D",
-            config="medvid_cnn_mamba.config:R2Plus1DConfig",
-            presets={
-                "tiny": {**_TINY_PRESET, **_TINY_R2PLUS1D},
-                "small": {**_SMALL_PRESET, **_SMALL_R2PLUS1D},
-                "full": {},
-                "echonet": _ECHONET_PRESET,
-            },
-            candidates=(make_scratch_candidate(_SMALL_R2PLUS1D, cost=1.8),),
-            shard_units=_SHARD_UNITS,
-            clip=_CLIP,
-            recipe=_RECIPE,
-            importers={
-                "kinetics": "medvid_cnn_mamba.importer:import_kinetics",
-                "echonet": "medvid_cnn_mamba.importer:import_echonet",
-            },
-            card=_R2PLUS1D_CARD,
-        ),
-        _make_spiking_spec("snn", "SNNConfig", cost=0.45, card=_SNN_CARD),
-        _make_spiking_spec("cnn-snn", "CNNSNNConfig", cost=0.4, card=_CNN_SNN_CARD),
-    ]

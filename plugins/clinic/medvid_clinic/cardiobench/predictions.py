@@ -1,8 +1,16 @@
 """Extract the predictions for a CardioBench task from the tables that training, evaluation or prediction wrote.
 
-CardioBench is a benchmark for echocardiography that scores CSV files with fixed columns. The command reads a folder
-with `read_results`, and converts medvid's columns (``predicted/…`` for numbers, ``p/OUTPUT/CLASS`` for probabilities)
-with one of three functions:
+CardioBench is a benchmark for echocardiography that scores CSV files with fixed columns. Each of its *tasks* asks for a
+number (such as the ejection fraction), a yes-or-no *finding* (such as an atrial septal defect), or the view.
+
+The command reads medvid's table with `read_results`. It has a row for each *case*, which is a video or a study, a
+column ``predicted/NAME`` for each number, and a column ``p/OUTPUT/CLASS`` for each probability::
+
+    case_id,predicted/ef,p/asd/no,p/asd/yes
+    a01,57.3,0.9,0.1
+
+One of three functions converts it. Their argument ``columns`` holds those that the user has named with ``--column``;
+if it is empty, the columns are found by their names.
 
 ===========================  ==========================================================
 function                     CardioBench's columns
@@ -37,9 +45,11 @@ from medvid_core.runs.stored import StoredRun
 from medvid_standard.metrics.point_distances import compute_line_lengths
 
 Predictions = dict[str, dict[str, Any]]
-"""Case id → CardioBench's columns, without the key."""
+"""Case id → CardioBench's columns, such as ``{"a01": {"asd_pred": 0, "prob_asd": 0.1}}``."""
 
 _POSITIVE_CLASS_NAMES = ("1", "yes", "true", "positive", "present")
+_MAX_PROBABILITY = 1 + 1e-4  # allows for rounding in a sum of probabilities
+_MM_PER_CM = 10
 
 
 @dataclass(frozen=True)
@@ -50,7 +60,7 @@ class ResultTable:
         folder: the folder of results.
         record: the JSON record of the run or evaluation; empty for the output of ``predict``.
         rows: one for each video or study that has a prediction.
-        is_unpooled: whether the rows are the single videos from which per-study predictions were pooled.
+        is_unpooled: whether the rows are single videos, although the model pools (combines) those of a study.
         notes: messages for the user, collected while predictions are extracted.
     """
 
@@ -81,33 +91,41 @@ def read_results(folder: Path, is_per_study: bool) -> ResultTable:
         DataError: the folder holds no predictions, or those of several models.
     """
     run = StoredRun(folder)
-    table = next((path for path in (run / run.CASES, folder / "predictions.csv") if path.is_file()), None)
+    case_rows = _read_case_rows(run, folder)
+    video_rows = [] if is_per_study else _read_videos_of_studies(folder, case_rows)
+    record = run.evaluation_record or run.training_record
+    if video_rows:
+        note = "Each video has its own, uncalibrated prediction, not that of its study."
+        return ResultTable(folder, record, video_rows, is_unpooled=True, notes=[note])
+    return ResultTable(folder, record, case_rows, is_unpooled=False)
+
+
+def _read_case_rows(run: StoredRun, folder: Path) -> Sequence[Mapping[str, str]]:
+    """Return the rows of the cases that did not fail, from the table of a run, an evaluation or ``predict``."""
+    candidates = (run / run.CASES, folder / "predictions.csv")
+    table = next((path for path in candidates if path.is_file()), None)
     rows = [row for row in read_rows(table) if not row.get("problem")] if table else []
     if not rows:
         raise DataError(f"{folder} holds no predictions. Name the folder of a finished run, of evaluate or of predict.")
     if len({row.get("model") for row in rows}) > 1:
         raise DataError(f"{table} mixes the predictions of several models. Predict again with a new --out.")
-    video_rows = []
-    if not is_per_study:  # the videos of a pooled study are listed in clips.csv
-        video_tables = dict.fromkeys(folder / row.get("folder", "") / "clips.csv" for row in rows)
-        video_rows = [row for path in video_tables if path.is_file() for row in read_rows(path)]
-    record = run.evaluation_record or run.training_record
-    if video_rows:
-        note = "Each video has its own, uncalibrated prediction, not that of its study."
-        return ResultTable(folder, record, video_rows, is_unpooled=True, notes=[note])
-    return ResultTable(folder, record, rows, is_unpooled=False)
+    return rows
+
+
+def _read_videos_of_studies(folder: Path, case_rows: Sequence[Mapping[str, str]]) -> Sequence[Mapping[str, str]]:
+    """Return a row for each video of the pooled studies; no rows if the model does not pool.
+
+    These are in ``clips.csv``, which lies in the subfolder that a study's row names, or else in ``folder`` itself.
+    """
+    tables = dict.fromkeys(folder / row.get("folder", "") / "clips.csv" for row in case_rows)
+    return [row for table in tables if table.is_file() for row in read_rows(table)]
 
 
 def _find_task_column(results: ResultTable, task: str) -> str:
     """Return the only column whose name matches a task."""
     candidates = results.list_columns("p" if task in FINDINGS else "predicted")
-    matches = []
-    for column in candidates:
-        # In "p/asd/yes", the output is named after the finding. In "p/label/asd", the class is.
-        *_, parent, last = column.split("/")
-        name = parent if last.lower() in _POSITIVE_CLASS_NAMES else split_unit(last)[0]
-        if find_term(name) == find_term(task):
-            matches.append(column)
+    # `find_term` maps all spellings of a clinical term to one entry.
+    matches = [column for column in candidates if find_term(_get_column_subject(column)) == find_term(task)]
     if len(matches) != 1:
         raise ConfigError(
             f"It is not clear which column of {results.folder} predicts {task}. Name it with --column; several classes "
@@ -116,23 +134,45 @@ def _find_task_column(results: ResultTable, task: str) -> str:
     return matches[0]
 
 
+def _get_column_subject(column: str) -> str:
+    """Return what a column predicts: ``asd`` for both ``p/asd/yes`` and ``p/label/asd``. A unit is left out."""
+    *_, parent, last = column.split("/")
+    if last.lower() in _POSITIVE_CLASS_NAMES:
+        return parent
+    name, _unit = split_unit(last)
+    return name
+
+
+# -- Numbers -----------------------------------------------------------------------------------------------------------
+
+
 def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[str]) -> Predictions:
-    """Return a predicted number or, from a model of points on EchoNet-LVH, the length of a line in cm."""
-    has_line_endpoints = f"{task}_start" in POINTS.classes and "mm/row" in results.rows[0]
-    if has_line_endpoints and not columns:
+    """Return the number that a task asks for, in % or cm.
+
+    A model may predict it directly. A model trained on EchoNet-LVH instead predicts the two ends of each measured line
+    (the output `POINTS`, with classes such as ``TASK_start``), and the number is their distance.
+    """
+    is_line_length = f"{task}_start" in POINTS.classes
+    has_predicted_points = "mm/row" in results.rows[0]  # the column of the pixel spacing, which comes with points
+    if is_line_length and has_predicted_points and not columns:
         values = _measure_lengths(results, task)
     else:
         model_values = results.sum_columns(columns or [_find_task_column(results, task)])
         values = _convert_units(results, task, model_values)
-    known_quantity = find_quantity(task)
-    num_implausible = 0
-    if known_quantity:
-        num_implausible = sum(bool(validate_value(known_quantity.name, value).reason) for value in values.values())
+    _note_implausible_values(results, task, values)
+    return {case_id: {f"{task}_pred": value} for case_id, value in values.items()}
+
+
+def _note_implausible_values(results: ResultTable, task: str, values: Mapping[str, float]) -> None:
+    quantity = find_quantity(task)
+    if not quantity:  # medvid knows no plausible range for it
+        return
+    rejection_reasons = [validate_value(quantity.name, value).reason for value in values.values()]
+    num_implausible = sum(1 for reason in rejection_reasons if reason)
     if num_implausible:
         results.notes.append(
             f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored."
         )
-    return {case_id: {f"{task}_pred": value} for case_id, value in values.items()}
 
 
 def _convert_units(results: ResultTable, task: str, values: Mapping[str, float]) -> dict[str, float]:
@@ -157,8 +197,11 @@ def _measure_lengths(results: ResultTable, line: str) -> dict[str, float]:
         annotated = compute_line_lengths(POINTS, case, case.true_frames[POINTS.name])[line]
         measured_mm = predicted[~np.isnan(annotated)]
         if len(measured_mm) and not np.isnan(case.spacing).any():
-            lengths_cm[case.case_id] = float(measured_mm[0]) / 10
+            lengths_cm[case.case_id] = float(measured_mm[0]) / _MM_PER_CM
     return lengths_cm
+
+
+# -- Findings ----------------------------------------------------------------------------------------------------------
 
 
 def get_binary_predictions(
@@ -171,10 +214,14 @@ def get_binary_predictions(
     """
     columns = columns or [_find_task_column(results, task)]
     values = results.sum_columns(columns)
-    if not all(0 <= p <= 1 + 1e-4 for p in values.values()):
+    if not all(0 <= p <= _MAX_PROBABILITY for p in values.values()):
         raise ConfigError(f"--column: {' + '.join(columns)} is not between 0 and 1, so it is no probability.")
-    origin = f"{YOUDEN} on validation cases" if threshold is None else "--threshold"
-    cutoff = _find_calibrated_threshold(results, columns) if threshold is None else threshold
+    if threshold is None:
+        cutoff = _find_calibrated_threshold(results, columns)
+        origin = f"{YOUDEN} on validation cases"
+    else:
+        cutoff = threshold
+        origin = "--threshold"
     results.notes.append(f"A prediction is positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin}).")
     column_name = task.lower()
     return {
@@ -184,15 +231,22 @@ def get_binary_predictions(
 
 
 def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> float:
-    """Return the threshold that ``calibrate`` chose on validation cases for exactly these probabilities."""
+    """Return the threshold that ``calibrate`` chose on validation cases, by Youden's index, for these probabilities.
+
+    The record lists a calibration for each output. Its ``answers`` say whether it was fitted on videos or on studies::
+
+        {"output": "asd", "answers": "…", "thresholds": {"yes": {YOUDEN: 0.31, …}}}
+
+    A threshold applies only to its own column, and only if the videos are pooled as they were for the calibration.
+    """
     model = results.record.get("model", {})
     calibrations = () if results.is_unpooled else model.get("calibration", ())
-    for fit in calibrations:
-        for label, threshold in _get_thresholds(results.record, fit).items():
-            # A threshold applies only to its own column, and only if the videos are pooled as they were for the fit.
-            is_for_column = [f"p/{fit['output']}/{label}"] == list(columns)
-            fitted_unit = fit["answers"]  # what one prediction was for, such as a video or a pooled study
-            if is_for_column and fitted_unit == describe_prediction_unit(model["pooling"]):
+    for calibration in calibrations:
+        for label, threshold in _get_thresholds(results.record, calibration).items():
+            if list(columns) != [f"p/{calibration['output']}/{label}"]:
+                continue
+            is_pooled_alike = calibration["answers"] == describe_prediction_unit(model["pooling"])
+            if is_pooled_alike:
                 return threshold
     if model.get("calibration"):
         raise ConfigError(
@@ -205,22 +259,26 @@ def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> 
     )
 
 
-def _get_thresholds(record: Mapping[str, Any], fit: Mapping[str, Any]) -> dict[str, float]:
+def _get_thresholds(record: Mapping[str, Any], calibration: Mapping[str, Any]) -> dict[str, float]:
     """Return the threshold of each class in a calibration.
 
     An evaluation may map the model's classes to those of another data set. The thresholds then take the new names:
     ``{"mild": ["grade1"], "severe": ["grade2", "grade3"]}`` gives "mild" the threshold of "grade1", and "severe" none.
     """
-    thresholds = {label: float(rules[YOUDEN]) for label, rules in fit["thresholds"].items()}
-    output_mapping = record.get("mapping", {}).get("outputs", {}).get(fit["output"])
+    thresholds = {label: float(rules[YOUDEN]) for label, rules in calibration["thresholds"].items()}
+    output_mapping = record.get("mapping", {}).get("outputs", {}).get(calibration["output"])
     if output_mapping is None:
         return thresholds
     mapped_thresholds = {}
     for mapped_name, class_mapping in output_mapping["classes"].items():
         for label, threshold in thresholds.items():
-            if class_mapping["model"] == [label]:
+            is_only_this_class = class_mapping["model"] == [label]
+            if is_only_this_class:
                 mapped_thresholds[mapped_name] = threshold
     return mapped_thresholds
+
+
+# -- Views -------------------------------------------------------------------------------------------------------------
 
 
 def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predictions:
@@ -259,8 +317,11 @@ def _get_output_name(column: str) -> str:
 
 
 def _parse_column_view(column: str) -> str:
-    """Return the view that a column's class stands for; empty if none. A class numbered 4 is no four-chamber view."""
-    return "" if column.endswith("/4") else parse_view(column.rpartition("/")[2])
+    """Return the view that a column's class stands for, such as that of ``p/view/a4c``; empty if there is none."""
+    if column.endswith("/4"):  # `parse_view` takes "4" for the four-chamber view, but here it is only a class number
+        return ""
+    class_name = column.rpartition("/")[2]
+    return parse_view(class_name)
 
 
 def _build_view_row(probability_by_view: Mapping[str, float]) -> dict[str, Any]:

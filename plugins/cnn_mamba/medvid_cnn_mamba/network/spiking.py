@@ -1,7 +1,14 @@
 """Convolutional spiking neural networks (SNN) with one time step per frame, optionally behind a non-spiking stem.
 
 The neurons are spikingjelly's, called through functions that take and return the membrane voltages. So no state remains
-between forward passes, nothing has to be reset, and streaming is the same computation in chunks.
+between forward passes, nothing has to be reset, and streaming is the same computation in chunks. `SpikingNet` is::
+
+    video → stem → SpikingConv layers → SpikingOutputLayer → Readout → mean over frames → task heads
+            analog  spikes [T,B,C,H,W]   spikes [T,B,D]       rates [T,B,D]
+
+*Analog* means real-valued, as in an ordinary network. A neuron's input is its *current*, its state is its *voltage*,
+and its output is a *spike* (1) or none (0). Batches are [B,T,…], with B clips of T frames, but the spiking layers take
+time first, [T,B,…], as spikingjelly does. D is the number of features of a frame.
 """
 
 from collections.abc import Mapping
@@ -43,16 +50,21 @@ def _import_spikingjelly() -> tuple[ModuleType, ModuleType]:
 class LIF(nn.Module):
     """Leaky integrate-and-fire neurons with a hard reset, and the arc tangent as surrogate (Fang et al., ICCV 2021).
 
-    h[t] = v[t-1] - v[t-1]/tau + x[t]; s[t] = 1 where h[t] >= 1, else 0; v[t] = h[t] (1 - s[t]). In the backward pass
-    ds/dh = 1 / (1 + (pi (h - 1))^2), and the reset is held fixed. The input is not divided by tau: after normalisation
-    to unit variance such neurons fire, whereas they hardly would with a divided input.
+    For the current x, the voltage v and the spikes s, a time step is::
+
+        h[t] = v[t-1] - v[t-1] / tau + x[t]         leak and integrate
+        s[t] = 1 if h[t] >= THRESHOLD else 0        fire
+        v[t] = h[t] * (1 - s[t])                    reset to 0 after a spike
+
+    The backward pass uses the surrogate gradient ds/dh = 1 / (1 + (pi (h - 1))^2), and none flows through the reset.
+    The current is not divided by tau: normalised to unit variance, it would then hardly make a neuron fire.
     """
 
     def __init__(self, tau: float) -> None:
         super().__init__()
         functional, surrogate = _import_spikingjelly()
         self.tau = tau
-        self._run = functional.lif_multi_step
+        self._lif_multi_step = functional.lif_multi_step
         self.surrogate = surrogate.ATan(alpha=2.0)
 
     def forward(self, current: Tensor, voltage: Tensor | None = None) -> tuple[Tensor, Tensor]:
@@ -69,15 +81,25 @@ class LIF(nn.Module):
             voltage = torch.zeros_like(current[0], dtype=torch.promote_types(current.dtype, torch.float32))
         decay_input = False
         reset_voltage = 0.0
-        spikes, new_voltage, _ = self._run(
+        spikes, new_voltage, _ = self._lif_multi_step(
             current, voltage, self.tau, decay_input, THRESHOLD, reset_voltage, self.surrogate, detach_reset=True
         )
         return spikes, new_voltage
 
 
 def _initialise(weight: Tensor, mean_square: float) -> None:
-    """Sample weights that give unit variance for inputs of this mean square, so that neurons fire before training."""
-    nn.init.normal_(weight, std=(weight[0].numel() * mean_square) ** -0.5)
+    """Sample weights that give unit variance for inputs of this mean square, so that neurons fire before training.
+
+    An output's variance is fan_in * std^2 * mean_square. For spikes, which are 0 or 1, the mean square is their rate.
+    """
+    fan_in = weight[0].numel()
+    nn.init.normal_(weight, std=(fan_in * mean_square) ** -0.5)
+
+
+def _make_analog_block(in_channels: int, out_channels: int, stride: int) -> list[nn.Module]:
+    conv = nn.Conv2d(in_channels, out_channels, kernel_size=3, stride=stride, padding=1, bias=False)
+    nn.init.kaiming_normal_(conv.weight, nonlinearity="relu")
+    return [conv, nn.BatchNorm2d(out_channels), nn.ReLU(inplace=True)]
 
 
 class SpikingConv(nn.Module):
@@ -85,7 +107,7 @@ class SpikingConv(nn.Module):
 
     def __init__(self, in_channels: int, out_channels: int, stride: int, tau: float, mean_square: float) -> None:
         super().__init__()
-        self.conv = nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False)
+        self.conv = nn.Conv2d(in_channels, out_channels, kernel_size=3, stride=stride, padding=1, bias=False)
         _initialise(self.conv.weight, mean_square)
         self.norm = nn.BatchNorm2d(out_channels)
         self.neurons = LIF(tau)
@@ -113,25 +135,29 @@ class SpikingOutputLayer(nn.Module):
     def __init__(self, in_channels: int, width: int, recurrent: bool, tau: float) -> None:
         super().__init__()
         self.project = nn.Conv2d(in_channels, width, 1, bias=False)
-        # the mean over the frame keeps little more than the rate of a channel's spikes
+        # Averaged over the frame, a channel's spikes become about their rate. So the mean square is of order rate^2.
         _initialise(self.project.weight, 2 * EXPECTED_RATE**2)
         self.norm = nn.BatchNorm1d(width)
         self.recurrent = nn.Linear(width, width, bias=False) if recurrent else None
         if self.recurrent is not None:
-            _initialise(self.recurrent.weight, 10 * EXPECTED_RATE)  # a tenth of the input's variance
+            # Assuming ten times the mean square gives the feedback a tenth of the variance of the frame's current.
+            _initialise(self.recurrent.weight, 10 * EXPECTED_RATE)
         self.neurons = LIF(tau)
 
     def forward(self, x: Tensor, state: OutputLayerState | None) -> tuple[Tensor, OutputLayerState]:
         """Spikes [T,B,C,H,W] -> spikes [T,B,D]."""
         currents = self.norm(self.project(x.flatten(0, 1)).mean((2, 3)))
         currents = torch.unflatten(currents, 0, x.shape[:2])
-        if self.recurrent is None:
-            spikes, voltage = self.neurons(currents, None if state is None else state.voltage)
+        voltage: Any = None if state is None else state.voltage
+        if self.recurrent is None:  # without feedback, all frames can go through the neurons in one call
+            spikes, voltage = self.neurons(currents, voltage)
             return spikes, OutputLayerState(voltage, spikes[-1])
-        voltage, last_spikes = (None, torch.zeros_like(currents[0])) if state is None else state
+
+        last_spikes = torch.zeros_like(currents[0]) if state is None else state.spikes
         spike_train = []
-        for current in currents:
-            spikes, voltage = self.neurons((current + self.recurrent(last_spikes))[None], voltage)
+        for frame_current in currents:
+            total_current = frame_current + self.recurrent(last_spikes)
+            spikes, voltage = self.neurons(total_current.unsqueeze(0), voltage)  # a sequence of one time step
             last_spikes = spikes[0]
             spike_train.append(last_spikes)
         return torch.stack(spike_train), OutputLayerState(voltage, last_spikes)
@@ -156,15 +182,42 @@ class Readout(nn.Module):
 
 
 class SpikingState(NamedTuple):
-    """The state of a stream: a voltage for every neuron, and the pool. None means at rest, before any frame.
+    """The state of a stream, whose size does not grow with the number of frames. None means at rest, before any frame.
 
-    Its size depends on the size of the frames, not on their number.
+    Attributes:
+        voltages: the voltages of each `SpikingConv`, [B,C,H,W].
+        last: the state of the `SpikingOutputLayer`.
+        membrane: the running spike rates of the `Readout`, [B,D].
+        pool: the running mean of these rates over the frames.
     """
 
     voltages: tuple[Tensor | None, ...]
     last: OutputLayerState | None
     membrane: Tensor | None
     pool: PoolState
+
+
+def _build_convolutions(config: SNNConfig) -> tuple[nn.Sequential, nn.ModuleList]:
+    """Return the analog layers, of which a pure SNN has none, and the spiking layers that follow them.
+
+    A *level* is ``config.depth`` convolutions of one width, the first of which halves the height and width.
+    """
+    num_analog_levels = config.analog_stages if isinstance(config, CNNSNNConfig) else 0
+    analog_layers = nn.Sequential()
+    spiking_layers = nn.ModuleList()
+    in_channels = 3
+    input_mean_square = 1.0  # of a normalised frame
+    strides = [2] + [1] * (config.depth - 1)
+    for level, out_channels in enumerate(config.widths):
+        for stride in strides:
+            if level < num_analog_levels:
+                analog_layers.extend(_make_analog_block(in_channels, out_channels, stride))
+                input_mean_square = 0.5  # of normalised features after a ReLU
+            else:
+                spiking_layers.append(SpikingConv(in_channels, out_channels, stride, config.tau, input_mean_square))
+                input_mean_square = EXPECTED_RATE  # of spikes
+            in_channels = out_channels
+    return analog_layers, spiking_layers
 
 
 class SpikingNet(nn.Module):
@@ -182,35 +235,21 @@ class SpikingNet(nn.Module):
 
     def __init__(self, config: SNNConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        num_analog_levels = config.analog_stages if isinstance(config, CNNSNNConfig) else 0
-        self.stem = nn.Sequential()
-        self.body = nn.ModuleList()
-        in_channels = 3
-        mean_square = 1.0 if num_analog_levels == 0 else 0.5  # a normalised frame, or ReLU of normalised features
-        for level, out_channels in enumerate(config.widths):
-            strides = [2] + [1] * (config.depth - 1)
-            for stride in strides:
-                if level < num_analog_levels:
-                    conv = nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False)
-                    nn.init.kaiming_normal_(conv.weight, nonlinearity="relu")
-                    self.stem.extend([conv, nn.BatchNorm2d(out_channels), nn.ReLU(inplace=True)])
-                else:
-                    self.body.append(SpikingConv(in_channels, out_channels, stride, config.tau, mean_square))
-                    mean_square = EXPECTED_RATE
-                in_channels = out_channels
+        self.stem, self.body = _build_convolutions(config)
         self.last = SpikingOutputLayer(config.widths[-1], config.width, config.recurrent, config.tau)
         self.readout = Readout(config.readout_tau)
         self.pool = Pool(config.width)
         self.heads = Heads(config.width, outputs, config.dropout)
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Return every output of a batch with ``video`` [B,T,C,H,W] and ``frame_real`` [B,T]."""
+        """Return every output of a batch with ``video`` [B,T,C,H,W] and ``frame_real`` [B,T] (false: padding)."""
         video = batch["video"]
-        return self._run(video, batch["frame_real"], self.initial_state(video.shape[0]))[0]
+        outputs, _ = self._run(video, batch["frame_real"], self.initial_state(video.shape[0]))
+        return outputs
 
     def initial_state(self, batch: int) -> SpikingState:
         """Return the state from which ``batch`` streams start: all neurons at rest."""
-        reference_parameter = next(self.heads.parameters())
+        reference_parameter = next(self.heads.parameters())  # gives the device and dtype
         pool_state = self.pool.initial_state(batch, reference_parameter)
         return SpikingState(voltages=(None,) * len(self.body), last=None, membrane=None, pool=pool_state)
 
@@ -229,15 +268,17 @@ class SpikingNet(nn.Module):
         return self._run(video, is_real, state)
 
     def _run(self, video: Tensor, is_real: Tensor, state: SpikingState) -> tuple[dict[str, Tensor], SpikingState]:
-        """Run the network from a state, and return its outputs and the new state. The layers take time first."""
-        frames = video.transpose(0, 1).flatten(0, 1)
-        x = torch.unflatten(self.stem(frames), 0, (video.shape[1], video.shape[0]))
+        """Run the network on a video [B,T,C,H,W] from a state, and return its outputs and the new state."""
+        batch_size, num_frames = video.shape[:2]
+        frames = video.transpose(0, 1).flatten(0, 1)  # [T*B,C,H,W]
+        x = torch.unflatten(self.stem(frames), 0, (num_frames, batch_size))
         voltages = []
         for layer, previous_voltage in zip(self.body, state.voltages, strict=True):
             x, voltage = layer(x, previous_voltage)
             voltages.append(voltage)
         spikes, output_state = self.last(x, state.last)
         membranes, membrane = self.readout(spikes, state.membrane)
-        features = membranes.transpose(0, 1)
+
+        features = membranes.transpose(0, 1)  # [B,T,D]
         pooled, pool_state = self.pool.step(features, is_real, state.pool)
         return self.heads(features, pooled), SpikingState(tuple(voltages), output_state, membrane, pool_state)
