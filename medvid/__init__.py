@@ -4,7 +4,7 @@ This package is the program: the command ``medvid-run``, and `train`, `evaluate`
 on the contract and the loops of `medvid_core`. Data sets, models, losses and metrics come from plugins. Everything that
 a user imports comes from here, and is loaded when it is first used, so that ``import medvid`` is quick.
 
-Start with ``run.py``, which is a whole training run, and ``apply``, which is a whole prediction. Each step of the
+Start with ``run.py``, which is a whole training run, and ``apply/``, which is a whole prediction. Each step of the
 pipeline has a folder:
 
 1. ``cohort/`` indexes a data set's cases, groups them by patient, and splits them into training, validation and test.

@@ -287,7 +287,8 @@ def _get_mask_doubts(masks: PredictedMasks, label: int) -> Sequence[str]:
     """Return for each frame why the mask of a class is unreliable, if it is; nothing without an estimate of quality."""
     if not masks.quality or not masks.quality.classes:
         return ()
-    return masks.quality.classes[label - 1].doubts  # the background, label 0, has no entry
+    doubts: Sequence[str] = masks.quality.classes[label - 1].doubts  # the background, label 0, has no entry
+    return doubts
 
 
 def _get_long_axis_at_ed(discs: Floats) -> float:

@@ -39,7 +39,7 @@ TESTS = {
         "tables.list_warnings"
     ],
     "tests/program/evaluation/test_selection.py": ["_describe_uncertain_matches"],
-    "tests/program/experiments/compare/test_compare.py": ["compare._list_warnings", "_list_row_warnings"],
+    "tests/program/experiments/compare/test_compare.py": ["remarks._list_warnings", "_list_row_warnings"],
     "tests/program/experiments/cv/test_pooled.py::test_what_holds_for_all_folds_is_said_once": ["_list_fold_warnings"],
     "tests/program/statistics/test_statistics.py::test_few_patients_are_said_to_be_few": [
         "warn_of_few_patients",
@@ -95,7 +95,7 @@ TESTS = {
 Those whose names match `WARNS` must be listed, and others may be.
 """
 
-RANKINGS = {"_estimate_dice_losses"}
+RANKINGS = {"fusion._estimate_uncertainty"}
 """These only order frames for a review. `benchmarks/review.py` measures them on real clips."""
 
 PRESENTERS = {"log_warnings", "describe_value_warnings"}
@@ -107,6 +107,8 @@ INPUT_CHECKS = {
     "list_identity_warnings",
     "warn_of_suspicious_classes",
     "_warn_of_ignored_dates",
+    "_warn_of_mixed_methods",
+    "_warn_of_wrong_unit",
 }
 """These warn about input files, not about results."""
 

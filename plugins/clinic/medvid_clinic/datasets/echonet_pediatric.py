@@ -94,7 +94,7 @@ def _require_views(root: Path, views: Sequence[str], available_views: list[str])
 
 def _choose_patient_splits(cases: Sequence[Case]) -> dict[str, str]:
     """Return the split of each child. If a child's videos are in several, test wins over val, and val over train."""
-    split_by_patient = {}
+    split_by_patient: dict[str, str] = {}
     for split in SPLITS:  # train, val, test
         split_by_patient |= {case.group_id: split for case in cases if case.split == split}
     return split_by_patient

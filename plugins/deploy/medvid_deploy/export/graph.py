@@ -201,8 +201,8 @@ def _remove_unused_inputs(model: ir.Model) -> None:
 def _remove_annotations(model: ir.Model) -> None:
     """Remove the exporter's annotations, which hold stack traces with local paths."""
     for graph in model.graphs():
-        nodes = list(graph)
-        for element in (graph, *nodes, *_list_values(graph)):
+        elements: list[ir.Graph | ir.Node | ir.Value] = [graph, *graph, *_list_values(graph)]
+        for element in elements:
             element.metadata_props.clear()
             element.doc_string = None
 

@@ -33,6 +33,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import reject_folder
 from medvid_standard.phantoms import rhythm as rhythms
 from medvid_standard.phantoms.anatomy import Anatomy
+from medvid_standard.phantoms.heart import Doubles
 from medvid_standard.phantoms.motion import (
     EJECTION_LIMITS,
     MotionPhantomConfig,
@@ -125,7 +126,7 @@ class _Patient:
         self.name = f"{config.question.replace('_', '-')}-{number:05d}"
 
     @property
-    def times_s(self) -> rhythms.Doubles:
+    def times_s(self) -> Doubles:
         return frame_times(self.config, self.anatomy.heart_rate_bpm)
 
     @property
@@ -146,12 +147,12 @@ class _Patient:
         """Return the seed for rendering a visit, which is independent of the generator of the parameters."""
         return (self.config.seed, self.number, visit + 1)
 
-    def make_rhythm(self, intervals: rhythms.Doubles) -> rhythms.Rhythm:
+    def make_rhythm(self, intervals: Doubles) -> rhythms.Rhythm:
         """Return a rhythm with these intervals between beats, in units of the patient's normal interval."""
         return rhythms.make_rhythm_from_intervals(self.anatomy.heart_rate_bpm, intervals, self.start_in_beat)
 
     def simulate_recording(
-        self, rhythm: rhythms.Rhythm, heart_time_s: rhythms.Doubles | None = None, opening: float | None = None
+        self, rhythm: rhythms.Rhythm, heart_time_s: Doubles | None = None, opening: float | None = None
     ) -> Recording:
         """Return one recording of this patient.
 
@@ -367,8 +368,8 @@ def _make_progression_cases(patient: _Patient) -> list[Case]:
 class _Course(NamedTuple):
     """The true ejection fractions of a patient at the recorded visits and, last, at the visit to forecast."""
 
-    times_s: rhythms.Doubles
-    ejection_fractions: rhythms.Doubles
+    times_s: Doubles
+    ejection_fractions: Doubles
     slope_per_year: float
 
 
