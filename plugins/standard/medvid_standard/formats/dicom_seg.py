@@ -70,7 +70,7 @@ class SegmentationHeader:
         threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
         background_values: the values of a label map that are background.
         bits_offset: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
-        predicted: whether the command ``medvid predict`` wrote it, and no other program has written it since.
+        predicted: whether ``medvid-run predict`` wrote it, and no other program has written it since.
         automatic_segments: the segments whose SegmentAlgorithmType is AUTOMATIC.
     """
 
