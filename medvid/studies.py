@@ -3,7 +3,7 @@
 Like those of `medvid.api`, each function runs the same code as the command of that name. Commands select everything by
 name, so a function first registers the caller's Python objects (network, loss, optimiser, ...) under temporary names,
 which last until the call returns. It then passes these names on as ``key=value`` overrides. For example,
-``loss=my_loss`` becomes an override ``loss.name=…``.
+``loss=my_loss`` becomes the override ``loss=NAME``.
 
 A *row* of a comparison is one line of its table: a model with its settings, or the finished runs of one model.
 
