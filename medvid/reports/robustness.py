@@ -68,7 +68,8 @@ def describe_changes(robustness: Mapping[str, Any]) -> str:
         values = [entry["changed"] for entry in changes.values()]
         worst = min(values) if robustness["higher_is_better"] else max(values)
         clauses = [
-            f"None of {len(changes)} image perturbations does clear harm, with {reference} and {number(worst)} at worst"
+            f"None of {len(changes)} image perturbations clearly worsens the score, "
+            f"with {reference} and {number(worst)} at worst"
         ]
     estimate = robustness["quality_estimate"]
     if estimate.get("bad"):
@@ -76,7 +77,7 @@ def describe_changes(robustness: Mapping[str, Any]) -> str:
         clauses.append(f"the quality warning flagged {estimate['bad_cautioned']} of {bad_videos} below Dice {BAD_DICE}")
     if robustness["after_preparation"]:
         clauses.append("the clips were perturbed after preprocessing, so the preprocessor was not tested")
-    basis = f"this rests on {counted(robustness['cases'], 'case')} of {counted(robustness['patients'], 'patient')}"
+    basis = f"this is based on {counted(robustness['cases'], 'case')} of {counted(robustness['patients'], 'patient')}"
     if robustness["patients"] < _MIN_CONCLUSIVE_PATIENTS:
         basis += ", so it is only a hint"
     return "; ".join([*clauses, basis]) + "."
