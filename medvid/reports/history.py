@@ -51,7 +51,6 @@ def list_origin(run: RunData) -> Facts:
     data = _get_section(run, "dataset")
     weights = _get_section(run, "weights")
     scan = _get_section(run, "scan")
-    best_step = _get_section(run, "best").get("step")
     command = record.get("command")
     memory_mib = as_float(record.get("peak_memory_mib"))
     return [
@@ -59,7 +58,7 @@ def list_origin(run: RunData) -> Facts:
         ("model", f"{model.get('name', '')} {model.get('version', '')}".strip()),
         ("started from", weights.get("name")),
         ("terms of those weights", weights.get("terms")),
-        ("weights kept from", f"step {best_step}" if best_step is not None else ""),
+        ("weights kept from", _describe_kept_step(_get_section(run, "best"))),
         ("data", " at ".join(str(data[key]) for key in ("name", "root") if data.get(key))),
         ("data fingerprint", str(data.get("fingerprint", ""))[:16]),
         ("training time", duration(record["seconds"]) if record.get("seconds") is not None else ""),
@@ -68,6 +67,15 @@ def list_origin(run: RunData) -> Facts:
         ("precision", _PRECISION_NAMES.get(str(record.get("precision")), record.get("precision"))),
         *((key, record.get(key)) for key in ("seed", "started", "directory")),
     ]
+
+
+def _describe_kept_step(best: Mapping[str, Any]) -> str:
+    """Name the step whose weights were kept. A run that was never validated records step 0 without a value."""
+    if best.get("step") is None:
+        return ""
+    if best["step"] == 0 and best.get("value") is None:
+        return "the last step"
+    return f"step {best['step']}"
 
 
 def list_plan(run: RunData) -> Facts:
