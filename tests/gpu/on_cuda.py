@@ -23,7 +23,7 @@ from medvid.cli.main import main
 from medvid.training import finish
 from medvid_core.training import counting, feeder, loop, step
 
-CAPTURING = re.compile(r"(replay|graphs)\.py")
+CAPTURING = re.compile(r"training/replay/|graphs\.py")
 
 
 class Observer:

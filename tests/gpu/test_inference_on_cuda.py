@@ -25,7 +25,7 @@ def jobs(tmp_path_factory):
 
 def total(job, counter):
     """Add up a count, without what moving the network's weights takes."""
-    return sum(count for line, count in job[counter].items() if "predictor.py" not in line)
+    return sum(count for line, count in job[counter].items() if "predictor/__init__.py" not in line)
 
 
 def assert_same_results(job, tolerance):
