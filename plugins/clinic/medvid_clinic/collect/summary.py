@@ -103,8 +103,7 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
         yield f"next     medvid-run data check {shell_quote(root)} dataset=mimic-iv-echo"
         return
 
-    manifest = shell_quote(out)
-    predict_instead = f"or       medvid-run predict RUN {manifest} --out predictions"
+    predict_instead = f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
     candidates = (*_CLASS_COLUMNS, *columns, *(quantity.name for quantity in QUANTITIES))
     target = next((name for name in candidates if _is_target(name, rows)), None)
     if target is None:
@@ -125,9 +124,9 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
         return
 
     setting = "" if target in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [target])}"
-    yield f"next     medvid-run data check {manifest}{setting}"
+    yield f"next     medvid-run data check {shell_quote(out)}{setting}"
     if "cnn-mamba" in registry().names("model"):
-        yield f"then     medvid-run --model cnn-mamba --data {manifest}{setting} preset=small"
+        yield f"then     medvid-run --model cnn-mamba --data {shell_quote(out)}{setting} preset=small"
 
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:
