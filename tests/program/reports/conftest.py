@@ -57,7 +57,7 @@ def record():
         "versions": {"python": "3.12"},
         "plugins": {"medvid-toy": "0.1"},
         "plugin_problems": [],
-        "notes": ["left out case-99: the mask has value 7"],
+        "notes": ["The case case-99 is excluded: the mask has value 7."],
         "hardware": {"device": "x86_64", "cpus": 2},
         "split": "test",
         "results": {"dice": 0.8, "dice/lv": 0.9, "dice/wall": 0.7, "mae": 0.05},

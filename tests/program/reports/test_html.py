@@ -120,7 +120,7 @@ def test_full_report(run_files):
     assert page.tags.count("svg") == 4
     assert "frames 0 to 2 of 90 frames; frame rate unknown, shown at 12 frames per second" in words
     assert "Left ventricle (lv), predicted" in words
-    assert "Left out case-99: the mask has value 7" in words
+    assert "The case case-99 is excluded: the mask has value 7." in words
     assert "medvid-run --model toy" in words
     assert len(text) < 1_000_000
     source = next(address for address in page.addresses if address.startswith("data:video"))

@@ -69,7 +69,7 @@ def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_pat
     for name, ours, theirs in (("lv", predicted == 1, true == 3), ("myocardium", predicted == 2, true == 2)):
         dice = np.mean(2 * (ours & theirs).sum((1, 2)) / (ours.sum((1, 2)) + theirs.sum((1, 2))))
         assert 0 < dice == pytest.approx(column(out / "cases.csv", f"dice/{name}")[3])
-    line = "mask: The scores cover only lv, myocardium."
+    line = "Output mask: The scores cover only lv, myocardium."
     assert printed.startswith(f"mapped   {line}")
     assert line in summary(out)["mapping"]["said"]
     assert page.index(line) < page.index("<table")
