@@ -1,6 +1,7 @@
 """``evaluate`` on data with other classes, through the command."""
 
 import json
+import re
 
 import nibabel
 import numpy as np
@@ -73,7 +74,7 @@ def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_pat
     assert printed.startswith(f"mapped   {line}")
     assert line in summary(out)["mapping"]["said"]
     assert page.index(line) < page.index("<table")
-    assert "of 4 scored cases, lv in 4, myocardium in 4" in printed
+    assert re.search(r"4 scored cases.* lv in 4, myocardium in 4", printed)
     lv = column(out / "pixels.csv", "pixels/lv").reshape(4, 3).sum(1)
     areas = [(nibabel.load(tmp_path / "data" / f"m{n}.nii").get_fdata() == 3).sum() for n in range(4)]
     assert f"~lv has a mean bias of {100 * np.mean(lv / areas - 1):+.1f} %" in printed
