@@ -50,7 +50,7 @@ def test_a_stream_gives_the_live_answers_of_predict(kind, tmp_path, monkeypatch)
         wanted = predictor.answers(case, predictor.open([case]).windows)["phase:live"]
     frames = [LiveFrame(number, image, times_s[number] if times_s else None) for number, image in enumerate(IMAGES)]
     streamer = Streamer(model, CPU, adapt=True)
-    monkeypatch.setattr("medvid.prediction.stages.adapting.adapt_video", lambda *_: Adaptation())
+    monkeypatch.setattr("medvid.prediction.stages.adapting.adapt_video", lambda *_, **__: Adaptation())
     streamer.warm_up()
     monkeypatch.setattr(CutFinder, "add", lambda self, image: 1)  # a cut does not reset the phase
     torch.testing.assert_close(torch.stack([streamer.push(f.image, f.time_s)["phase"] for f in frames]), wanted)
