@@ -23,7 +23,6 @@ from medvid.formatting import counted
 from medvid_core import Remark
 from medvid_core.arrays import Array
 from medvid_standard.prepare import Made, Work
-from medvid_standard.prepare.stages import PageContent
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
@@ -172,7 +171,21 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
         findings=[*_describe_tracking(patient, others, frame_times), *_describe_timing(work)],
         cautions=warnings,
         refusal=refusal,
-        display=_make_page_content(patient, others, frames, aspect),
+        # What the result page shows: skeleton overlays, activities, heel strikes and angle curves.
+        display={
+            "frames": frames,
+            "numbers": [],
+            # Names get their colours in this order. Later ones are less distinct, so common activities come first.
+            "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
+            "lines": _list_overlay_lines(patient, others, aspect),
+            "classes": list(Activity),
+            "activities": patient.walk.activities,
+            "events": list(_list_strikes(patient.walk, frames)),
+            "curves": {
+                axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
+                for axis, curves in trace_angles(patient.walk).items()
+            },
+        },
     )
 
 
@@ -206,24 +219,6 @@ def _describe_tracking(patient: _Person, others: Sequence[_Person], frame_times:
 def _describe_timing(work: Work) -> Iterator[str]:
     if any(isinstance(note, Remark) and note.code == "slow_motion" for note in work.case.notes):
         yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
-
-
-def _make_page_content(patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> PageContent:
-    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
-    return {
-        "frames": frames,
-        "numbers": [],
-        # The order in which names get their colours. Later ones are less distinct, so common activities come first.
-        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
-        "lines": _list_overlay_lines(patient, others, aspect),
-        "classes": list(Activity),
-        "activities": patient.walk.activities,
-        "events": list(_list_strikes(patient.walk, frames)),
-        "curves": {
-            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
-            for axis, curves in trace_angles(patient.walk).items()
-        },
-    }
 
 
 def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
